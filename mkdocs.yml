@@ -43,7 +43,7 @@ plugins:
             filters:
               - "!^_"
               # Hints for the words of other libraries, and methods that only Rowlock calls.
-              - "!^(task|actor|send_task|send|apply_async|defer|defer_async|render|delay_ms|with_errors|with_workers|read|plus|value_of)$"
+              - "!^(task|actor|send_task|send|apply_async|defer|defer_async|render|delay_ms|with_errors|with_strict|given_lease|with_workers|read|plus|value_of)$"
             heading_level: 3
             inherited_members: true
             members_order: source
@@ -88,6 +88,7 @@ nav:
       - Log and get alerted: monitoring.md
       - Sentry: sentry.md
       - Use a table that you already have: queue-tables.md
+      - Long jobs and crashes: long-jobs.md
       - Send to a broker or a webhook: outbox.md
       - Delete old rows: retention.md
   - Coming from:
@@ -105,4 +106,5 @@ nav:
       - Test kit and integrations: api-extras.md
   - Performance: performance.md
   - Chaos testing: chaos.md
+  - Foundations: foundations.md
   - Design: design.md

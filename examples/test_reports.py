@@ -1,77 +1,72 @@
-"""How reports.py is tested: `pytest examples/test_reports.py`. The fixture `rowlock_test` comes with Rowlock."""
+"""How reports.py is tested: `pytest examples/test_reports.py`. Each test runs on all four databases."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
 
 import pytest
 import reports
-from reports import Base, Report
-from sqlalchemy.orm import Session
+from reports import Report, render, report_job
 
 from rowlock import App
 from rowlock.testing import TestApp
 
+pytestmark = pytest.mark.usefixtures("every_database")
+MINUTE = timedelta(minutes=1)
+
 
 @pytest.fixture
 def rowlock_app() -> App:
-    """What `rowlock_test` tests. A project says it once, in pytest's settings: `rowlock_app = "reports:app"`."""
+    """What the fixture `rowlock_test` tests. A project says it once, in pytest's settings: `rowlock_app = "…"`."""
     return reports.app
 
 
 @pytest.fixture
-def session(rowlock_test: TestApp) -> Iterator[Session]:
-    """On the case's own database, with the tables made and a report ordered."""
-    Base.metadata.create_all(rowlock_test.engine())
-    with Session(rowlock_test.engine()) as session:
-        session.add(Report(title="Sales", pages=5))
-        session.commit()
-        yield session
+def case(rowlock_test: TestApp) -> TestApp:
+    """A test case in which a report of five pages is ordered."""
+    rowlock_test.drain()  # runs the start hook, which creates the table
+    with rowlock_test.engine().begin() as connection:
+        render.insert(Report("Sales", pages=5), connection=connection)
+    return rowlock_test
 
 
-def the_report(session: Session) -> Report:
-    """As it is now."""
-    session.rollback()
-    return session.query(Report).one()
+def rows(case: TestApp) -> list[Any]:
+    with case.engine().connect() as connection:
+        return list(connection.execute(report_job.select()))
 
 
-@pytest.mark.rowlock(leases="declared")
-def test_a_report_that_takes_five_minutes_is_rendered_once(
-    rowlock_test: TestApp, session: Session, monkeypatch: pytest.MonkeyPatch
+def test_a_report_renders_for_five_minutes_under_a_lease_of_one(case: TestApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    began, lease_ends = case.now.replace(tzinfo=None), []
+
+    def take_a_minute(report: Report, page: int) -> None:
+        [row] = rows(case)
+        lease_ends.append(row.locked_until - began)
+        case.advance(MINUTE)  # renews the lease on the way, as a worker does
+
+    monkeypatch.setattr(reports, "render_page", take_a_minute)
+    assert case.drain() == 1
+    assert lease_ends == [page * MINUTE for page in (1, 2, 3, 4, 5)]
+    assert rows(case) == []
+
+
+def test_a_report_that_fails_is_rendered_again(
+    case: TestApp, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    rendered = []
-
-    def a_minute(report: Report, page: int) -> None:
-        rowlock_test.advance(minutes=1)  # the lease is 30 s: it is renewed on the way, as a worker does it
-        locked_until = the_report(session).locked_until
-        assert locked_until is not None
-        assert locked_until > rowlock_test.now.replace(tzinfo=None)
-        rendered.append(page)
-
-    monkeypatch.setattr(reports, "render_page", a_minute)
-    assert rowlock_test.drain() == 1
-    assert rendered == [1, 2, 3, 4, 5]
-    assert the_report(session).ready_at == rowlock_test.now.replace(tzinfo=None)
-    assert rowlock_test.drain() == 0
-
-
-def test_a_report_that_fails_is_rendered_again_later(
-    rowlock_test: TestApp, session: Session, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tries = []
+    pages = []
 
     def at_first_without_paper(report: Report, page: int) -> None:
-        tries.append(page)
-        if len(tries) == 1:
+        pages.append(page)
+        if len(pages) == 1:
             raise OSError("no paper")
 
     monkeypatch.setattr(reports, "render_page", at_first_without_paper)
-    assert rowlock_test.drain() == 1
-    [failure] = rowlock_test.failures
-    assert str(failure.exception) == "no paper"
-    assert the_report(session).ready_at is None
+    assert case.drain() == 1
+    assert [str(failure.exception) for failure in case.failures] == ["no paper"]
+    assert len(rows(case)) == 1
 
-    rowlock_test.advance(minutes=1)
-    assert rowlock_test.drain() == 1
-    assert tries == [1, 1, 2, 3, 4, 5]
-    assert the_report(session).ready_at is not None
+    case.advance(MINUTE)
+    assert case.drain() == 1
+    assert pages == [1, 1, 2, 3, 4, 5]
+    assert "Sales: page 5 of 5 (attempt 2)" in capsys.readouterr().out
+    assert rows(case) == []

@@ -108,6 +108,7 @@ POLICY = {
 }
 
 
+@pytest.mark.foundation("An unknown job, another fingerprint or a damaged payload is blocked")
 def test_unrunnable_jobs_are_blocked_and_the_queue_continues(post: Post) -> None:
     # contract: S4
     spoiled: dict[int, tuple[str, dict[str, Any]]] = {}

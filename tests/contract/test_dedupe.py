@@ -133,6 +133,7 @@ async def test_deduplication_matches_the_documented_table(case: Case) -> None:
     assert number == 54
 
 
+@pytest.mark.foundation("Retention and the dedupe window both count from creation")
 def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) -> None:
     # contract: E5
     first = case.charge.using(key="k", delay=HOUR * 24).enqueue()
@@ -289,6 +290,7 @@ def test_the_age_is_by_the_databases_clock(
 # --- the window and the retention ------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("A window that is longer than the retention is refused, with both numbers")
 def test_dedupe_for_longer_than_retention_is_refused(app_factory: AppFactory, database: Database) -> None:
     # contract: E5, N4
     week = timedelta(days=7)

@@ -96,6 +96,7 @@ def test_enqueue_many_keeps_order_and_returns_each_result(app: App, send: Any, e
     assert [payloads[answers[n].id] for n in (0, 1, 3, 5)] == [f'{{"input":{{"text":"{n}"}}}}' for n in (0, 1, 3, 5)]
 
 
+@pytest.mark.foundation("An enqueue shares the caller's transaction, or opens a short one")
 def test_a_large_bulk_enqueue_is_atomic(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
     answers = send.enqueue_many([send.using(key=f"k{n % 2_400}").prepare(Text(str(n))) for n in range(2_500)])
@@ -119,6 +120,7 @@ def test_one_invalid_item_refuses_the_whole_call_before_any_write(app: App, send
 # --- E4: keys ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("A key is unique while its job is active")
 def test_a_duplicate_key_returns_the_active_job_unchanged(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E4
     first = send.using(key="k").enqueue(Text("first"))
@@ -133,6 +135,7 @@ def test_a_duplicate_key_returns_the_active_job_unchanged(app: App, send: Any, e
 
 
 @pytest.mark.parametrize("state", ["succeeded", "dead", "blocked", "cancelled"])
+@pytest.mark.foundation("A key is unique while its job is active")
 def test_an_ended_record_frees_its_key(app: App, send: Any, engine: sa.Engine, state: str) -> None:
     # contract: E4
     first = send.using(key="k").enqueue(Text())

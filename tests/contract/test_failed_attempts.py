@@ -97,6 +97,7 @@ def pay(error: BaseException) -> None:
     raise error
 
 
+@pytest.mark.foundation("Only a category and a safe summary of an error are stored")
 async def test_only_error_location_and_safe_messages_are_stored(
     app_factory: Callable[..., App], database: Database
 ) -> None:

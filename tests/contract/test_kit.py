@@ -90,6 +90,7 @@ def declared(news: News, **options: Any) -> Any:
 # --- X1: the clock -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("Tests move a clock and drain due jobs, on the production state machine")
 def test_the_clock_moves_only_when_advanced(news: News, opened: Opened) -> None:
     # contract: X1
     publish = declared(news)
@@ -162,6 +163,7 @@ async def test_in_a_loop_a_drain_is_awaited(news: News, opened: Opened) -> None:
         assert news.ran == [(1, 1)]
 
 
+@pytest.mark.foundation("Tests move a clock and drain due jobs, on the production state machine")
 def test_a_drain_goes_through_the_production_code(news: News, opened: Opened) -> None:
     # contract: X1, C4, S6
     @news.jobs.job(max_attempts=2, timeout=30, name="fails")

@@ -118,6 +118,7 @@ def only_the_good_ones(jobs: JobTable, act: Act, good: list[LeaseRef], bad: list
 # --- L1: id, token, state, unexpired lease ----------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("Every later write checks id, token, state and lease")
 def test_a_wrong_token_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
@@ -126,6 +127,7 @@ def test_a_wrong_token_is_rejected(jobs: JobTable) -> None:
         only_the_good_ones(jobs, act, good, [LeaseRef(h.id, "nobody's", LEASE_MS) for h in others])
 
 
+@pytest.mark.foundation("Every later write checks id, token, state and lease")
 def test_the_token_of_another_job_of_the_same_claim_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
@@ -135,6 +137,7 @@ def test_the_token_of_another_job_of_the_same_claim_is_rejected(jobs: JobTable) 
         only_the_good_ones(jobs, act, good, swapped)
 
 
+@pytest.mark.foundation("Every later write checks id, token, state and lease")
 def test_the_token_of_a_job_that_is_not_running_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act, state in itertools.product(ACTS, ["pending", *ENDED]):
@@ -145,6 +148,7 @@ def test_the_token_of_a_job_that_is_not_running_is_rejected(jobs: JobTable) -> N
 
 
 @pytest.mark.parametrize("late", [timedelta(0), timedelta(microseconds=1), timedelta(hours=1)])
+@pytest.mark.foundation("Every later write checks id, token, state and lease")
 def test_a_lease_that_ends_now_or_earlier_is_rejected(jobs: JobTable, late: timedelta) -> None:
     # contract: L1
     for act in ACTS:

@@ -22,8 +22,8 @@ def lease_s(live: Live, ctx: Context) -> float:
 
 
 @SQLITE
-@pytest.mark.foundation("on SQLite, the lease is longer than the timeout")
 @pytest.mark.parametrize("options", [{}, {"transactional": True}, {"lock": "one"}], ids=str)
+@pytest.mark.foundation("On SQLite, the lease is longer than the job's timeout")
 async def test_a_derived_lease_covers_the_stored_timeout(
     app_factory: Callable[..., App], database: Database, options: dict[str, Any]
 ) -> None:
@@ -47,6 +47,7 @@ async def test_a_derived_lease_covers_the_stored_timeout(
 
 
 @SQLITE
+@pytest.mark.foundation("On SQLite, a lease that is too short is raised, or gets a warning")
 async def test_a_given_lease_stays_and_gets_one_warning(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -64,7 +65,6 @@ async def test_a_given_lease_stays_and_gets_one_warning(
     assert caplog.text.count("its lease of 25 s is shorter than its stored timeout of 300 s") == 1
 
 
-@pytest.mark.foundation("a lease is 30 s unless the program says otherwise")
 @pytest.mark.parametrize(
     ("own", "settings", "transactional", "expected_s", "on_sqlite_s"),
     [
@@ -75,6 +75,7 @@ async def test_a_given_lease_stays_and_gets_one_warning(
     ],
     ids=["default", "setting", "own", "transactional"],
 )
+@pytest.mark.foundation("A lease is 30 s unless the table or the settings say otherwise")
 async def test_the_lease_of_a_queue_table(
     app_factory: Callable[..., App],
     database: Database,

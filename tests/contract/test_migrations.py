@@ -80,6 +80,7 @@ def assert_migrated(engine: sa.Engine) -> None:
         assert run(engine, "SELECT 1 FROM pg_index WHERE NOT indisvalid") == []
 
 
+@pytest.mark.foundation("The tables are private and versioned")
 def test_a_migration_runs_once(app: App, database: Database, engine: sa.Engine, release: Any) -> None:
     # contract: S1
     db = app.databases["default"]
@@ -160,6 +161,7 @@ def test_enqueues_continue_during_a_backfill(ping: Any, database: Database, engi
     assert run(engine, "SELECT count(weight) FROM rowlock_job") == [(6,)]
 
 
+@pytest.mark.foundation("The tables are private and versioned")
 async def test_an_older_version_continues_unless_a_migration_breaks_it(
     app: App, release: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -309,6 +309,7 @@ async def test_row_locks_and_leases_hold_rows_through_a_pooler(
 
 
 @POSTGRESQL
+@pytest.mark.foundation("Advisory locks need a direct connection, or a pooler in session mode")
 def test_a_lock_that_belongs_to_a_session_is_refused_behind_a_pooler(database_url: str) -> None:
     # contract: C6, J5
     app = App(settings={"database": {"default": {"url": database_url, "pooler": "transaction"}}})
@@ -324,6 +325,7 @@ def test_a_lock_that_belongs_to_a_session_is_refused_behind_a_pooler(database_ur
 
 
 @POSTGRESQL
+@pytest.mark.foundation("Advisory locks need a direct connection, or a pooler in session mode")
 async def test_an_undeclared_pooler_is_detected_at_startup(url: str, engine: sa.Engine) -> None:
     # contract: C6, J5
     jobs = JobGroup()

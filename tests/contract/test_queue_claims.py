@@ -86,6 +86,7 @@ def test_a_claim_locks_only_the_rows_that_it_returns(
         assert bodies((hand if hand.is_all else other).take(100)) == [str(n) for n in range(3, 40)]
 
 
+@pytest.mark.foundation("A late settlement fails, and the handler can learn of it by LeaseLost")
 def test_a_stale_settlement_changes_nothing(live: Live, form: str, database: Database) -> None:
     # contract: L1, L3, L7, Q6
     mail = Queue(live, form, "attempt", "run_at", seconds=0.1 if form == "lease" else None)

@@ -59,6 +59,9 @@ HISTORIES: dict[str, tuple[Acts, list[int], str]] = {
 }
 
 
+@pytest.mark.foundation(
+    "A table of your own is a queue, and the handler is the same in each form", "Acknowledging a row deletes it"
+)
 async def test_all_claim_forms_give_the_same_result(live: Live, form: str) -> None:
     # contract: Q1, Q5, Q6, C4, R1, R2, R4, R6
     mail = Queue(live, form, "attempt", "run_at", "priority")

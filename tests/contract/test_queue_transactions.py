@@ -184,8 +184,6 @@ async def test_a_lease_is_renewed_for_as_long_as_the_handler_runs(
     live: Live, app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: L4, Q5
-    if database.dialect == "sqlite":
-        pytest.skip("L5: on SQLite a lease covers the timeout")
     idle = Live(app_factory, database)
     starts: list[str] = []
     for each in (live, idle):

@@ -46,6 +46,7 @@ CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease_ex
 
 
 @pytest.mark.parametrize("state", ["dead", "blocked"])
+@pytest.mark.foundation("Dead jobs leave only by replay or purge")
 def test_replay_resets_the_job_and_keeps_its_data(app: App, table: JobTable, state: str) -> None:
     # contract: O2, S2
     [id_] = dead(table, state=state, key="k", queue="billing", priority=7, headers='{"trace":"1"}', timeout_ms=1_234)
@@ -119,6 +120,7 @@ def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> N
 
 
 @pytest.mark.parametrize("what", ["replay", "purge"])
+@pytest.mark.foundation("Dead jobs leave only by replay or purge")
 def test_jobs_are_selected_by_filter(app: App, table: JobTable, what: str) -> None:  # contract: O2, O1
     change: Callable[..., BulkResult] = getattr(app.jobs, what)
     new = timedelta(hours=1)

@@ -65,6 +65,7 @@ def test_every_state_and_own_table_has_a_retention_policy() -> None:
 
 
 @pytest.mark.parametrize("state", list(State))
+@pytest.mark.foundation("Pending, running and dead jobs are never swept", "Dead jobs leave only by replay or purge")
 def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp, state: State) -> None:
     # contract: N2
     ended = None if state in (State.PENDING, State.RUNNING) else 3_650 * DAY
@@ -76,6 +77,7 @@ def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp, state: 
 
 
 @pytest.mark.parametrize("state", SWEPT_STATES)
+@pytest.mark.foundation("Retention and the dedupe window both count from creation")
 def test_a_job_is_swept_seven_days_after_creation_and_an_hour_after_finishing(case: TestApp, state: State) -> None:
     # contract: N2
     week = 7 * DAY
@@ -194,6 +196,7 @@ def retained(factory: Callable[..., App], database: Any, **overrides: str) -> Ap
 
 
 @pytest.mark.parametrize(("text", "days"), [("14d", 14), ("1d", 1), ("2w", 14), ("never", 7), ("0d", 7), ("-1d", 7)])
+@pytest.mark.foundation("Operators can override the time by a setting")
 def test_an_override_changes_the_window_or_is_rejected(
     app_factory: Callable[..., App], database: Any, text: str, days: int
 ) -> None:

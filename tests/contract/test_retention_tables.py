@@ -236,6 +236,7 @@ ONLY_WHEN: list[tuple[dict[str, Any], set[int]]] = [
 ]
 
 
+@pytest.mark.foundation("A filter limits retention to finished work")
 def test_only_rows_that_match_the_condition_are_swept(case: TestApp, engine: sa.Engine) -> None:
     # contract: N1, Z2
     collation = "utf8mb4_bin" if engine.dialect.name in ("mysql", "mariadb") else None

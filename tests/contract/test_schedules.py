@@ -108,6 +108,7 @@ async def starts(office: Office) -> None:
 # --- first sight, and each minute once (T3-T5) ------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("A schedule starts without history")
 def test_a_new_schedule_does_not_backfill(office: Office) -> None:
     # contract: T4, T3
     office.schedule("* * * * *")
@@ -157,6 +158,7 @@ def test_a_name_of_any_shape_has_a_cursor_of_its_own(office: Office, name: str) 
     )
 
 
+@pytest.mark.foundation("All missed runs are made up, in bounded rounds")
 def test_a_pass_covers_256_runs_and_the_next_continues(office: Office) -> None:
     # contract: T5
     every = office.schedule("* * * * *", "every")
@@ -191,6 +193,7 @@ def test_minutes_in_which_nothing_matches_cost_no_write_and_no_pass(office: Offi
     assert office.cursor().cursor_at.replace(second=0) == office.case.now.replace(second=0)
 
 
+@pytest.mark.foundation("Each run is created once, in the transaction of a durable cursor")
 def test_each_run_is_enqueued_once_whatever_becomes_of_its_record(office: Office) -> None:
     # contract: T5
     tick = office.schedule("* * * * *")
@@ -533,6 +536,7 @@ def test_a_changed_schedule_is_refused_under_its_earlier_name_too(office: Office
     )
 
 
+@pytest.mark.foundation("A changed expression refuses the start")
 async def test_a_worker_does_not_start_with_a_changed_schedule(
     app_factory: Callable[..., App], engine: sa.Engine
 ) -> None:
@@ -748,6 +752,7 @@ def test_the_list_shows_last_next_and_lag(office: Office) -> None:
 # --- nothing by halves (T5, C3) ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("Each run is created once, in the transaction of a durable cursor")
 def test_a_failure_between_insert_and_cursor_undoes_both(office: Office) -> None:
     # contract: T5, C3
     office.schedule("* * * * *")
@@ -856,6 +861,7 @@ def test_a_handler_that_moves_the_clock_makes_further_minutes_due(office: Office
 # --- the clock (L2) ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("Cron has five fields, in UTC")
 def test_the_process_time_zone_does_not_affect_schedules(
     office: Office, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,6 +57,7 @@ class Busy:
 
 
 @ON_SERVERS
+@pytest.mark.foundation("A row under a lock needs a connection, and one more stays free. A lease needs none")
 async def test_a_pool_of_the_needed_size_is_enough_with_every_slot_in_use(
     app_factory: Callable[..., App], database: Database
 ) -> None:

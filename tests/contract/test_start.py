@@ -21,7 +21,7 @@ from rowlock.worker.process import startup
 from support.waiting import wait_until_async
 
 
-@pytest.mark.foundation("settings are strict, and come from config/setting.json")
+@pytest.mark.foundation("Settings are strict, and come from config/setting.json")
 async def test_the_settings_file_is_found_and_named(
     jobs: JobGroup, ping: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -45,7 +45,7 @@ async def test_the_settings_file_is_found_and_named(
         App()
 
 
-@pytest.mark.foundation("one program runs as api, worker or all")
+@pytest.mark.foundation("One program runs as api, worker or all")
 def test_mode_all_runs_whatever_the_program_has() -> None:
     # contract: M3
     def ping() -> None: ...
@@ -62,7 +62,7 @@ def test_mode_all_runs_whatever_the_program_has() -> None:
         mode(job=False, http=False)
 
 
-@pytest.mark.foundation("a start hook runs before the table is checked")
+@pytest.mark.foundation("A start hook runs before the table is checked")
 async def test_the_lifespan_is_entered_before_a_queue_table_is_checked(
     app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine
 ) -> None:

@@ -28,7 +28,7 @@ def unkept(order: int) -> int:
     return order
 
 
-@pytest.mark.foundation("any function is a job")
+@pytest.mark.foundation("Any function is a job", "Its input is typed, and it returns nothing")
 def test_a_loosely_typed_job_is_refused_at_its_declaration() -> None:
     # contract: J6
     for handler, says in (untyped, "has no type"), (union, "is a union"), (unkept, "nobody keeps"):
@@ -51,7 +51,11 @@ def test_strict_is_one_setting() -> None:
         new_app(strict="no")
 
 
-@pytest.mark.foundation("a waiting job runs if its arguments fit", "an unknown job is blocked after an hour")
+@pytest.mark.foundation(
+    "A waiting job runs if its stored arguments fit the new signature",
+    "An unknown job is blocked after an hour, so that deploys can roll",
+    "Payloads aren't migrated automatically",
+)
 async def test_only_a_declared_fingerprint_runs_and_the_rest_is_blocked_at_once(
     app_factory: Callable[..., App], database: Database
 ) -> None:
@@ -81,7 +85,9 @@ async def test_only_a_declared_fingerprint_runs_and_the_rest_is_blocked_at_once(
     assert earlier.app.settings.job.unknown_ms == 3_600_000
 
 
-@pytest.mark.foundation("file, line and function of an error are stored", "only a safe summary of an error is stored")
+@pytest.mark.foundation(
+    "File, line and function of an error are stored", "Only a category and a safe summary of an error are stored"
+)
 def test_no_frames_are_stored() -> None:
     # contract: S3
     def fail() -> None:
@@ -100,7 +106,10 @@ def test_no_frames_are_stored() -> None:
         assert ("test_strict.py:" in stored) is not strict
 
 
-@pytest.mark.foundation("old missed runs are dropped, except the newest", "all missed runs are made up")
+@pytest.mark.foundation(
+    "Missed runs older than catch_up_max are dropped, except the newest",
+    "All missed runs are made up, in bounded rounds",
+)
 def test_all_missed_runs_are_made_up() -> None:
     # contract: T6
     def monthly() -> None: ...
@@ -118,7 +127,10 @@ def test_all_missed_runs_are_made_up() -> None:
 
 
 @SQLITE
-@pytest.mark.foundation("on SQLite, a short lease is raised or gets a warning")
+@pytest.mark.foundation(
+    "On SQLite, a lease that is too short is raised, or gets a warning",
+    "On SQLite, the lease is longer than the job's timeout",
+)
 async def test_a_given_lease_that_is_too_short_refuses_the_start(
     app_factory: Callable[..., App], database: Database
 ) -> None:
@@ -136,8 +148,8 @@ async def test_a_given_lease_that_is_too_short_refuses_the_start(
 
 
 @SQLITE
-@pytest.mark.foundation("a job that can't run safely is blocked")
 @pytest.mark.parametrize(("settings", "state"), [({"lease_ms": 60_000}, "blocked"), ({}, "succeeded")], ids=str)
+@pytest.mark.foundation("A stored timeout that SQLite's lease doesn't cover is blocked")
 async def test_a_stored_timeout_that_a_given_lease_does_not_cover_is_blocked(
     app_factory: Callable[..., App], database: Database, settings: dict[str, int], state: str
 ) -> None:

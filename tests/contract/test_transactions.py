@@ -40,6 +40,7 @@ def write(conn: Any, n: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["connection", "session", "scoped"])
+@pytest.mark.foundation("An enqueue shares the caller's transaction, or opens a short one")
 def test_sync_kinds_commit_and_roll_back_together_with_the_rows(
     app: App, ping: Any, engine: sa.Engine, kind: str
 ) -> None:
@@ -198,6 +199,7 @@ def test_rowlock_ends_and_changes_nothing_on_the_callers_connection(app: App, pi
 # --- E3 ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("A connection to another database is refused")
 def test_a_connection_to_another_installation_is_refused_before_anything_is_written(
     app: App, ping: Any, engine: sa.Engine, tmp_path: Any
 ) -> None:

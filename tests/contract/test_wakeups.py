@@ -149,7 +149,7 @@ async def test_a_worker_of_this_process_starts_a_job_at_once(program: Callable[.
         await own.until_ran(1)
 
 
-@pytest.mark.foundation("a published row wakes its subscription")
+@pytest.mark.foundation("A row that the program publishes wakes its subscription")
 async def test_a_published_row_wakes_its_subscription_in_this_process(
     program: Callable[..., Program], engine: sa.Engine
 ) -> None:
@@ -165,6 +165,7 @@ async def test_a_published_row_wakes_its_subscription_in_this_process(
 
 @SIGNALS
 @pytest.mark.parametrize("how", ["insert", "ainsert"])
+@pytest.mark.foundation("A row that the program publishes wakes its subscription")
 async def test_a_published_row_wakes_its_subscription_in_another_process(
     program: Callable[..., Program], engine: sa.Engine, async_engine: Any, how: str
 ) -> None:

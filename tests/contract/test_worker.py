@@ -96,6 +96,7 @@ async def test_one_worker_runs_async_and_sync_handlers_of_many_queues_at_once(ma
     assert {row.state for row in live.rows()} == {"succeeded"}
 
 
+@pytest.mark.foundation("Claims are only for free slots")
 async def test_only_as_much_is_claimed_as_there_are_free_slots(make: Callable[..., Live]) -> None:
     # contract: C3
     live, signals = make(workers=3), Signals()
@@ -436,6 +437,7 @@ async def test_the_applications_traffic_cannot_starve_the_worker(
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.core
+@pytest.mark.foundation("A late settlement fails, and the handler can learn of it by LeaseLost")
 async def test_a_handler_that_lost_its_lease_is_stopped_and_changes_nothing(
     make: Callable[..., Live], kind: str
 ) -> None:

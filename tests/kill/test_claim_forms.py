@@ -17,6 +17,10 @@ pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1,
 
 
 # contract: C4, C6
+@pytest.mark.foundation(
+    "After a crash, a locked row returns at once, and a leased one when its lease ends",
+    "A crash spends an attempt, except under a row lock",
+)
 def test_a_killed_workers_rows_return_immediately_or_after_the_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         TABLES
@@ -73,6 +77,7 @@ def overlaps(kit: Any, lane: dict[int, str]) -> list[tuple[Any, Any]]:
 
 
 # contract: C6, K1
+@pytest.mark.foundation("Rows that share an advisory key run one at a time")
 def test_rows_that_share_a_key_never_run_at_once(kill_kit, engine: sa.Engine, dialect: str) -> None:
     """Over two processes and a crash. Keys that differ by case, length and spaces at their ends are different ones."""
     kit = kill_kit(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 
+import pytest
 import sqlalchemy as sa
 
 from support.story import Table, complaints, lease_of, limits, mostly_slow
@@ -14,6 +15,7 @@ FAST = {"workers": 8, "poll_ms": 50}
 
 
 # contract: C4, L1, L7, R2, K2
+@pytest.mark.foundation("Delivery is at least once")
 def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         f"""

@@ -95,6 +95,7 @@ def test_a_signal_between_claim_and_settlement(kill_kit, engine: sa.Engine, poin
 
 # contract: M6, R4, R7
 @mostly_slow("postgresql")
+@pytest.mark.foundation("The shutdown has one deadline")
 def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         f"""

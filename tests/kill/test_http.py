@@ -122,6 +122,7 @@ def refused(port: int) -> bool:
 
 # contract: M3, M4, M5, M6
 @mostly_slow("sqlite")
+@pytest.mark.foundation("One program runs as api, worker or all")
 def test_mode_all_serves_and_drains_http_and_jobs(site: Callable[..., Any], engine: sa.Engine, dialect: str) -> None:
     kit = site("all")
     kit.module.work.enqueue()
@@ -179,6 +180,7 @@ def test_a_worker_in_the_application_itself_is_a_safe_no_op(
 
 # contract: M6
 @mostly_slow("sqlite")
+@pytest.mark.foundation("The shutdown has one deadline")
 def test_a_request_that_does_not_end_is_cut_off(site: Callable[..., Any], dialect: str) -> None:
     kit = site("api", runtime={"shutdown_ms": 1_000})
     worker = kit.start().ready()
@@ -216,6 +218,7 @@ def test_what_cannot_be_served_is_refused_before_anything_is_claimed(
 
 # contract: M3
 @mostly_slow("sqlite")
+@pytest.mark.foundation("One program runs as api, worker or all")
 def test_in_mode_worker_serving_http_is_a_no_op(site: Callable[..., Any], dialect: str) -> None:
     kit = site("all", http={"app": "nowhere:api"})
     kit.module.work.enqueue()

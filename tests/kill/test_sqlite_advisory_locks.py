@@ -30,6 +30,7 @@ def mail(ctx: Context) -> None:
 
 
 # contract: C6
+@pytest.mark.foundation("On SQLite, one process serves advisory locks")
 def test_one_process_at_a_time_serves_keyed_tables_of_a_file(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(SOURCE)
     rows = Rows(kit, engine)

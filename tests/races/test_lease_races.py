@@ -105,6 +105,7 @@ class ShortWait(Wait):
         (settling_with_others, "only locks it"),
     ],
 )
+@pytest.mark.foundation("The clock is read after the lock")
 def test_a_lease_that_ends_during_the_wait_is_refused(
     jobs: JobTable, database: Database, act: Callable[[JobTable, LeaseRef], bool], how: str
 ) -> None:
@@ -125,6 +126,7 @@ def test_a_lease_that_ends_during_the_wait_is_refused(
 @pytest.mark.databases("postgresql", reason="L2: the plan decides what a PostgreSQL statement reads first")
 @pytest.mark.parametrize("plan", ["enable_seqscan", "enable_indexscan"])
 @pytest.mark.parametrize("ends", ["ended", "was renewed"])
+@pytest.mark.foundation("The clock is read after the lock")
 def test_no_plan_lets_the_clock_be_read_before_the_lock(
     jobs: JobTable, database: Database, plan: str, ends: str
 ) -> None:

@@ -40,6 +40,7 @@ def shop(pool: int | None = None, url: str = SERVER) -> App:
     return app
 
 
+@pytest.mark.foundation("A row under a lock needs a connection, and one more stays free. A lease needs none")
 def test_a_smaller_pool_is_refused_with_the_sum() -> None:
     # contract: C8, J6
     shop(6 + 7 + 9 + 3 + 2).validate()
@@ -70,6 +71,7 @@ def test_needed_connections_depend_on_served_queues(queues: list[str], connectio
         shop(connections - 1).validate(queues=queues)
 
 
+@pytest.mark.foundation("The row lock is the default, and SQLite doesn't have it")
 def test_row_locks_on_sqlite_are_refused_with_the_fix() -> None:
     # contract: C1, J6
     app = App("sqlite:///a.db")

@@ -132,6 +132,7 @@ def test_field_syntax(text: str, index: int, values: set[int]) -> None:
 
 
 @pytest.mark.parametrize(("text", "says"), REFUSED)
+@pytest.mark.foundation("Cron has five fields, in UTC")
 def test_invalid_expressions_are_refused_with_a_fix(text: str, says: str) -> None:
     # contract: T1
     with pytest.raises(CronError) as raised:

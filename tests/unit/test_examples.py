@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from rowlock.testing.servers import VARIABLES
 from support.databases import Database
 from support.kill import TESTS, Worker
 from support.story import mostly_slow
@@ -19,8 +20,13 @@ from support.zygote import run_python
 pytestmark = [pytest.mark.rest, pytest.mark.timeout(300)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-PROGRAMS = sorted(path.stem for path in EXAMPLES.glob("*.py") if not path.stem.startswith("test_"))
+PROGRAMS = [
+    "articles/articles",
+    *sorted(path.stem for path in EXAMPLES.glob("*.py") if not path.stem.startswith(("test_", "conftest"))),
+]
 SAYS = {
+    "articles/articles": ["published 'Now'", "published 'Later'", "All articles are published."],
+    "digests": ["The digest of ", "Finished jobs are kept for 7 days."],
     "mailer": ["To ann@example.org: Welcome", "To bob@example.org: Welcome", "All letters are sent."],
     "outbox": [" once more, known already", "delivery of job 2: receipt for shop-2"],
     "reports": ["Sales: page 5 of 5 (attempt 1)", "All reports are ready."],
@@ -58,23 +64,29 @@ def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> N
         assert code == 0, errors
         for words in SAYS[name]:  # two threads may print into one line
             assert words in output, output + errors
+    assert re.search(r"The first request is job (\d+), and the second is job \1\.", ended["digests"][0])
     for account in (1, 2):  # one at a time: each is done before the next one begins
         steps = re.findall(rf"account-{account}: .+? (begins|is done)", ended["transcoding"][0])
         assert steps == ["begins", "is done"] * 3
 
 
-def test_their_tests_pass() -> None:
+def test_their_tests_pass(database: Database, dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: X1
-    options = ("-q", "-p", "no:cacheprovider", "--assert=plain", "-W", "error")
-    done = run_python("-m", "pytest", *options, EXAMPLES, folder=EXAMPLES, timeout=100)
+    chosen = " and ".join(f"not {server}" for server in VARIABLES)
+    if dialect != "sqlite":
+        chosen = dialect
+        monkeypatch.setenv(VARIABLES[dialect], database.url)
+    options = ("-q", "-p", "no:cacheprovider", "--assert=plain", "-W", "error", "-k", chosen)
+    done = run_python("-m", "pytest", *options, EXAMPLES, folder=EXAMPLES, timeout=200)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "skipped" not in done.stdout
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_says_what_it_shows_and_how_it_is_run(name: str) -> None:
     source = (EXAMPLES / f"{name}.py").read_text()
     assert f"python examples/{name}.py" in source.partition('"""\n\n')[0]
-    assert (EXAMPLES / f"test_{name}.py").exists()
+    assert (EXAMPLES / name).with_name(f"test_{Path(name).name}.py").exists()
     assert f"({name}.py)" in (EXAMPLES / "README.md").read_text()
 
 

@@ -520,6 +520,7 @@ def test_a_decorated_handler_is_read_through_its_wrapper(jobs: JobGroup) -> None
 # --- the target (J2, J8) -------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("A job is an entry point, and can't be called")
 def test_a_job_is_not_a_function(publish: Job[Publish, Any]) -> None:
     # contract: J2 X4
     for arguments in [(), (Publish(1),), (1, 2, 3)]:

@@ -135,6 +135,7 @@ def declare(annotation: Any) -> str:
     ],
     ids=str,
 )
+@pytest.mark.foundation("Secrets and models are refused as input")
 def test_refused_when_declared(annotation: Any, part: str, rule: str) -> None:  # contract: W1, W2, J5
     message = declare(annotation)
     assert message.startswith(f"{WHERE}: Publish.author.x{part}: ")
