@@ -95,6 +95,27 @@ async def test_the_lifespan_is_entered_before_a_queue_table_is_checked(
     assert steps[2:] == ["entered", "ran", "left"]
 
 
+def test_a_drain_serves_a_table_that_the_lifespan_creates() -> None:
+    # contract: K6
+    columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("locked_until", sa.DateTime)
+    table = sa.Table("mail", sa.MetaData(), *columns)
+
+    @asynccontextmanager
+    async def lifespan() -> AsyncIterator[None]:
+        with case.engine().begin() as conn:
+            table.create(conn)
+            conn.execute(table.insert())
+        yield
+
+    app = App("sqlite:////nowhere/at/all.db", lifespan=lifespan)
+
+    @app.subscribe(QueueTable(table, id="id", lease="locked_until", claim=Lease()))
+    def send() -> None: ...
+
+    with TestApp(app) as case:
+        assert case.drain() == 1
+
+
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="M5: on SQLite a start has no time limit")
 async def test_a_busy_process_does_not_blame_the_database(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: M5

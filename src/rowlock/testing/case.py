@@ -395,22 +395,31 @@ class TestApp:
         routing.make_current(self._opened())
         self._draining = True
         try:
-            view, largest_lease = self._view, self._leases == "largest"
-            worker = self._worker(view, largest_lease=largest_lease)
-            for name, db in self.databases.items():
-                await self._begin_schedules(db)
-                worker.jobs[name].restrict(only, may_enqueue=with_schedules)
-                if only is not None:
-                    runs_here = self._of(only).declared_name == db.declared_name and only.has_handler
-                    worker.restrict(name, [], jobs=runs_here)
-                elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
-                    existing = await db.aread(rows.with_tables, subscriptions)
-                    worker.restrict(name, [TableConsumer(view, db, existing, largest_lease=largest_lease)])
+            worker = self._worker(self._view, largest_lease=self._leases == "largest")
+            try:
+                await worker.enter_lifespan()  # first, because it may create queue tables
+                await self._restrict(worker, only, with_schedules=with_schedules)
+            except BaseException:
+                await worker.stop(0.0)
+                raise
             claimed = await worker.drain(limit)
         finally:
             self._draining = False
         self._keep_failures()
         return claimed
+
+    async def _restrict(self, worker: Worker, only: Job[Any, Any] | None, *, with_schedules: bool) -> None:
+        """Limit a drain to the job `only`, or else to all jobs and the queue tables that exist."""
+        for name, db in self.databases.items():
+            await self._begin_schedules(db)
+            worker.jobs[name].restrict(only, may_enqueue=with_schedules)
+            if only is not None:
+                runs_here = self._of(only).declared_name == db.declared_name and only.has_handler
+                worker.restrict(name, [], jobs=runs_here)
+            elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
+                existing = await db.aread(rows.with_tables, subscriptions)
+                consumer = TableConsumer(self._view, db, existing, largest_lease=self._leases == "largest")
+                worker.restrict(name, [consumer])
 
     def _worker(self, view: CaseAppView, *, largest_lease: bool) -> Worker:
         return Worker(view, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
