@@ -11,8 +11,9 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.admin.diagnosis import Diagnosis
 from rowlock.admin.queues import QueueInfo
+from rowlock.admin.unreadable_rows import unreadable_rows
 from rowlock.databases import pick, pick_all
-from rowlock.errors import ArgumentError, DatabaseUnavailable, RowlockError
+from rowlock.errors import ArgumentError, DatabaseUnavailable
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
@@ -70,7 +71,7 @@ def status(app: AppView, database: str | None, max_wait: Duration) -> Status:
     for db in results.databases_to_read(app, database):
         try:
             results.add(db.run(with_lock_timeout(database_status), app, limit))
-        except (RowlockError, DBAPIError) as error:
+        except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
             results.add_error(db, error)
     return results.status()
 
@@ -81,7 +82,7 @@ async def astatus(app: AppView, database: str | None, max_wait: Duration) -> Sta
     for db in results.databases_to_read(app, database):
         try:
             results.add(await db.aread(with_lock_timeout(database_status), app, limit))
-        except (RowlockError, DBAPIError) as error:
+        except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
             results.add_error(db, error)
     return results.status()
 
@@ -92,6 +93,7 @@ def database_status(conn: Connection, db: Database, app: AppView, max_wait: time
     option = ("--database", db.name) if len(app.databases) > 1 else ()
     problems = [replace(each, command=each.command and each.command + option) for each in diagnosis.problems()]
     problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app)]
+    problems += unreadable_rows(conn, db)
     queues, failures = diagnosis.queues, diagnosis.failures
     return DatabaseStatus(
         db.name,

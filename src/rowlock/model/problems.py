@@ -12,6 +12,8 @@ class ProblemKind(StrEnum):
 
     UNREADABLE = "unreadable"
     """A database or a queue table can't be read."""
+    UNREADABLE_ROW = "unreadable_row"
+    """Rows of one of Rowlock's own tables can't be decoded, and are skipped."""
     CHANGED_SCHEDULE = "changed_schedule"
     """A declared schedule doesn't run until it is accepted. By default, workers refuse to start."""
     NO_WORKERS = "no_workers"

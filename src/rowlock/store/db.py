@@ -61,6 +61,8 @@ class SqlContext:
         """Whether the settings declare a transaction pooler. An auto-detected pooler may be in session mode."""
         self.payload_schemas: dict[str, str] = {}
         """A cache of the committed rows of `rowlock_payload_schema`, by fingerprint."""
+        self.unreadable_rows: set[str] = set()
+        """The unreadable rows that this process has logged."""
         self.saves_schemas = True
         """Whether to write payload schemas. False in a test's transaction, where the INSERT would block other tests."""
         self.save_schemas_after = 0.0

@@ -13,6 +13,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.store.db import SqlContext
+from rowlock.store.row_format import RowFormat
 
 Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
 
@@ -62,6 +63,8 @@ class StoreFeature:
     name: ClassVar[str]
     tables: ClassVar[Mapping[Table, Expiry | None]] = {}
     """The feature's tables, each with its expiry rule. None means that rows never expire."""
+    row_formats: ClassVar[Sequence[RowFormat[Any]]] = ()
+    """A format for each table with JSON or other structured text. `app.status()` names the unreadable rows."""
 
     def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
         """Return statements that must commit together with these jobs. Every enqueue calls this, so keep it cheap."""

@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import Select, func, select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.row_format import RowFormat
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -24,6 +26,8 @@ ROLLUP = timedelta(hours=2)
 """The width of the buckets for periods longer than a day."""
 IDS_PER_BUCKET = 2**38
 _ROWS_PER_INSERT = 200
+MAX_COUNTER = 2**53
+"""Sums leave out rows with a negative or a higher counter, which could overflow them."""
 
 
 class Counters(NamedTuple):
@@ -143,10 +147,23 @@ def _last_quarters(conn: Connection, db: SqlContext, quarters: int) -> _Period:
 def _sums(period: _Period, queue: str | None, job: str | None) -> Select[Any]:
     c = schema.history.c
     names = [column == value for column, value in ((c.queue, queue), (c.job, job)) if value is not None]
+    readable = [c[name].between(0, MAX_COUNTER) for name in Counters._fields]
     sums = select(*(func.sum(c[name]).label(name) for name in Counters._fields))
     starts, width = period
-    return sums.where(c.id >= _first_id(starts[0], width), c.id < _first_id(starts[-1] + width, width), *names)
+    return sums.where(
+        c.id >= _first_id(starts[0], width), c.id < _first_id(starts[-1] + width, width), *names, *readable
+    )
 
 
 def _counters(row: Any) -> Counters:
     return Counters(*(int(getattr(row, name)) for name in Counters._fields))
+
+
+def _check_counters(row: Any) -> None:
+    for counter in _counters(row):
+        check_int(counter, what="a counter", low=0, high=MAX_COUNTER)
+
+
+ROW_FORMAT = RowFormat(
+    schema.history.c.id, _check_counters, select(schema.history).order_by(schema.history.c.id.desc())
+)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping
 from time import monotonic
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import select
@@ -19,6 +19,7 @@ from rowlock.errors import RowlockError
 from rowlock.model.payload.fingerprint import fingerprint as fingerprint_of
 from rowlock.store import schema
 from rowlock.store.operation import On, Operation, Step
+from rowlock.store.row_format import RowFormat
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -32,6 +33,15 @@ _uncommitted: WeakKeyDictionary[Transaction, set[str]] = WeakKeyDictionary()
 """The fingerprints that were written in a caller's transaction or savepoint."""
 
 
+def _definition(row: Any) -> str:
+    if fingerprint_of(row.definition) != row.fingerprint:
+        raise ValueError("the definition was edited")
+    return row.definition
+
+
+ROW_FORMAT = RowFormat(schema.payload_schema.c.fingerprint, _definition, select(schema.payload_schema))
+
+
 def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None = None) -> None:
     """Cache the schemas with these fingerprints, or all. `conn` must be Rowlock's own, and see only committed rows."""
     c = schema.payload_schema.c
@@ -43,9 +53,8 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
             return
         if len(missing) <= 500:
             statement = statement.where(c.fingerprint.in_(missing))
-    for row in conn.execute(statement):
-        if fingerprint_of(str(row.definition)) == row.fingerprint:  # an edited row is ignored
-            db.payload_schemas[row.fingerprint] = row.definition
+    for row, definition in ROW_FORMAT.read(db, conn.execute(statement)):
+        db.payload_schemas[row.fingerprint] = definition
 
 
 def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:

@@ -11,6 +11,9 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.types import TypeDecorator, TypeEngine
 from typing_extensions import override
 
+LATEST = datetime(9000, 1, 1, tzinfo=UTC)
+"""A decoder refuses later times if durations are added to them, because the sum could overflow."""
+
 
 class Instant(TypeDecorator[datetime]):
     """An aware UTC timestamp, in each database's native form."""

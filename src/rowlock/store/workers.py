@@ -7,14 +7,16 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.row_format import RowFormat
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -23,6 +25,12 @@ HEARTBEAT_TIMEOUT = timedelta(seconds=150)
 """A worker without a heartbeat for this long is considered dead or disconnected."""
 MISSED = timedelta(hours=1)
 """How long a worker stays listed after its heartbeats stop without a clean exit."""
+
+ROW_FORMAT = RowFormat(
+    schema.worker.c.name,
+    lambda row: msgspec.json.decode(row.queues, type=dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**31)]]),
+    select(schema.worker).where(schema.worker.c.ended_at.is_(None)).order_by(schema.worker.c.seen_at.desc()),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +83,13 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     """Return the live workers, and those whose heartbeats stopped within the last hour."""
     now, c = database_now(conn, db), schema.worker.c
     rows = conn.execute(select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
-    found = list(rows)
+    found = ROW_FORMAT.read(db, rows)
     hint = db.dialect.index_hints.by_state.get("running", "")
     in_work = text(
         f"SELECT claimed_by, job, count(*) AS jobs FROM rowlock_job {hint}"
         " WHERE state = 'running' GROUP BY claimed_by, job"
     )
-    running: dict[str, dict[str, int]] = {row.name: {} for row in found}
+    running: dict[str, dict[str, int]] = {row.name: {} for row, _ in found}
     for row in fetch(conn, in_work):
         if row.claimed_by in running:
             running[row.claimed_by][row.job] = int(row.jobs)
@@ -89,13 +97,13 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
         WorkerInfo(
             row.name,
             row.version,
-            json.loads(row.queues),
+            queues,
             running[row.name],
             row.started_at,
             row.seen_at,
             is_alive=now - row.seen_at <= HEARTBEAT_TIMEOUT,
         )
-        for row in found
+        for row, queues in found
     ]
 
 

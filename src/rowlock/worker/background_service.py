@@ -1,6 +1,6 @@
 """The base class of background services, which poll and back off while the database is down.
 
-A service that crashes is restarted. If it crashes too often, the process shuts down.
+A service that crashes is restarted. If it crashes too often, the process shuts down, unless it serves a tenant schema.
 """
 
 from __future__ import annotations
@@ -128,13 +128,15 @@ class Service(ABC):
     def start(self, on_stuck: Callable[[str], None]) -> asyncio.Task[None]:
         """Start the service as a task that restarts after a crash. See `supervised` for `on_stuck`."""
         beat = self.health.beat
-        return asyncio.Task(supervised(self.run, beat, on_stuck), name=f"rowlock {beat.name}")
+        give_up = on_stuck if self.db.tenant is None else None  # the process also serves other tenants
+        return asyncio.Task(supervised(self.run, beat, give_up), name=f"rowlock {beat.name}")
 
 
-async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: Callable[[str], None]) -> None:
+async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: Callable[[str], None] | None) -> None:
     """Run `body` until it returns or is cancelled. If it raises, restart it with backoff.
 
-    After five crashes within a minute, call `on_stuck` with the reason. The process then shuts down.
+    After five crashes within a minute, call `on_stuck` with the reason, and the process shuts down. Without
+    `on_stuck`, keep restarting.
     """
     defects: deque[float] = deque(maxlen=MAX_CRASHES)
     pauses = Pauses()
@@ -151,7 +153,7 @@ async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: 
             log_failure(error, "the loop %r failed unexpectedly, and is restarted", beat.name)
         else:
             return
-        if len(defects) == MAX_CRASHES and defects[-1] - defects[0] < WITHIN_S:
+        if on_stuck is not None and len(defects) == MAX_CRASHES and defects[-1] - defects[0] < WITHIN_S:
             on_stuck(f"the loop {beat.name!r} ended {MAX_CRASHES} times within a minute")
             return
         await asyncio.sleep(pauses.next())

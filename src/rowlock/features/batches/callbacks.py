@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
+from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueValueError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
-from rowlock.features.batches.sql import EndedPage, EnqueuedCallback
+from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob
 from rowlock.model.limits import fill
-from rowlock.store.jobs.insert import Insertion
+from rowlock.store import schema
+from rowlock.store.jobs.insert import Insertion, check_stored
+from rowlock.store.row_format import RowFormat
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -32,7 +36,7 @@ class _Callback(msgspec.Struct):
     request: EnqueueRequest
     ended_parameter: str | None
     """The name of the callback's parameter that receives the `BatchEnded` counts."""
-    templates: dict[str, str]
+    templates: dict[Literal["lock", "limit"], str]
     """The callback's "lock" and "limit" templates. Rendered when the batch ends, as they can use its counts."""
     values: dict[str, Any]
     """The template values that are known when the batch begins."""
@@ -55,7 +59,7 @@ def callback_of(then: object) -> Call:
 def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     """Insert a batch, and return its id. The callback `then` is stored with its current options."""
     job, parameters = then.job, then.job._parameters
-    templates: dict[str, str] = {}
+    templates: dict[Any, str] = {}
     values: dict[str, Any] = {}
     if parameters.first == parameters.late:
         texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
@@ -72,16 +76,25 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
 
 def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:
     """End the batches above the id `after` whose jobs have all ended, and enqueue their callbacks."""
-    return batches.end_ready(conn, db, after, _enqueue)
+    return batches.end_ready(conn, db, after, ROW_FORMAT)
 
 
 def end_empty(conn: Connection, db: SqlContext, id: int) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
-    return batches.end_empty(conn, db, id, _enqueue)
+    return batches.end_empty(conn, db, id, ROW_FORMAT)
 
 
-def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -> EnqueuedCallback:
-    callback = msgspec.json.decode(stored, type=_Callback)
+def _decode(row: Any) -> EnqueueCallback:
+    callback = msgspec.json.decode(row.request, type=_Callback)
+    check_stored(callback, _request(callback, BatchEnded(row.id, 0, 0, 0, 0)))
+    return partial(_enqueue, callback)
+
+
+_c = schema.batch.c
+ROW_FORMAT = RowFormat(_c.id, _decode, select(_c.id, _c.request).where(_c.ended_at.is_(None)).order_by(_c.id))
+
+
+def _request(callback: _Callback, ended: BatchEnded) -> EnqueueRequest:
     request, counts = callback.request, asdict(ended)
     if callback.ended_parameter is not None:
         arguments = msgspec.json.decode(request.payload) | {callback.ended_parameter: counts}
@@ -89,6 +102,11 @@ def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -
     for name, template in callback.templates.items():
         if filled := fill(template, counts | callback.values):
             request = msgspec.structs.replace(request, **{name: filled})
+    return request
+
+
+def _enqueue(callback: _Callback, conn: Connection, db: SqlContext, ended: BatchEnded) -> EnqueuedCallback:
+    request = _request(callback, ended)
     insertion = Insertion(db, callback, [request])
     insertion.join(conn)
     return EnqueuedCallback(ended.id, callback.name, request, insertion.results()[0])

@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from rowlock.errors import WrongDatabase
 from rowlock.features.batches import sql
+from rowlock.features.batches.callbacks import ROW_FORMAT
 from rowlock.features.batches.finalizer import BatchFinalizer
 from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
@@ -29,6 +30,7 @@ class BatchesFeature(Feature):
 
     name = "batches"
     fault_points = ("batches",)
+    row_formats = (ROW_FORMAT,)
     tables = {
         schema.batch: Expiry("ended_at", "7d"),
         schema.batch_job: None,  # deleted with its job or its batch

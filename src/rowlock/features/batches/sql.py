@@ -24,6 +24,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
+from rowlock.store.row_format import RowFormat
 from rowlock.store.types import one_of
 
 if TYPE_CHECKING:
@@ -49,7 +50,8 @@ class EnqueuedCallback(NamedTuple):
     enqueued: Enqueued
 
 
-EnqueueCallback = Callable[[Connection, "SqlContext", str, BatchEnded], EnqueuedCallback]
+EnqueueCallback = Callable[[Connection, "SqlContext", BatchEnded], EnqueuedCallback]
+BatchFormat = RowFormat[EnqueueCallback]
 
 
 class EndedPage(NamedTuple):
@@ -152,31 +154,31 @@ SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, ma
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
 
-def end_ready(conn: Connection, db: SqlContext, after: int, enqueue: EnqueueCallback) -> EndedPage:
+def end_ready(conn: Connection, db: SqlContext, after: int, row_format: BatchFormat) -> EndedPage:
     """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
     ids = [row.id for row in fetch(conn, text(_READY), {"after": after})]
     ended: list[EnqueuedCallback] = []
     for id in ids:
         with db.transaction(conn):
-            then = _end(conn, db, id, enqueue)
+            then = _end(conn, db, id, row_format)
         if then is not None:
             ended.append(then)
     return EndedPage(ended, ids[-1] if len(ids) == PAGE else 0)
 
 
-def end_empty(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> EnqueuedCallback | None:
+def end_empty(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
-    return _end(conn, db, id, enqueue) if there is None else None
+    return _end(conn, db, id, row_format) if there is None else None
 
 
-def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> EnqueuedCallback | None:
-    """End a batch, or store which job it waits for. Skip a batch that is locked or has already ended."""
+def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | None:
+    """End a batch, or store which job it waits for. Skip a batch that is locked, unreadable or has ended."""
     c = schema.batch.c
-    wanted = select(c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
-    request = conn.execute(wanted).scalar_one_or_none()
-    if request is None:
+    wanted = select(c.id, c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
+    if not (found := row_format.read(db, fetch(conn, wanted))):
         return None
+    [(_, enqueue)] = found
     # Wait for the newest unfinished job, which is likely to end last.
     waits_for = conn.execute(
         text(
@@ -192,9 +194,9 @@ def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) ->
     if any(state in counts for state in NOT_ENDED):  # a job was replayed or added since the first query
         return None
     if _adopt_children(conn, id):
-        return _end(conn, db, id, enqueue)
+        return _end(conn, db, id, row_format)
     ended = BatchEnded(id, *(counts[state].number if state in counts else 0 for state in (*ENDED, PURGED)))
-    then = enqueue(conn, db, request, ended)
+    then = enqueue(conn, db, ended)
     conn.execute(
         schema.batch.update()
         .where(c.id == id)
@@ -283,7 +285,7 @@ def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
         how |= {state: count.number for state, count in counts.items()}
         waits_for = next((counts[state].newest for state in reversed(NOT_ENDED) if state in counts), None)
     else:
-        how |= {name: getattr(row, name) for name in (*ENDED, PURGED)}
+        how |= {name: getattr(row, name) or 0 for name in (*ENDED, PURGED)}
     return BatchStatus(
         row.id,
         row.job,
@@ -345,7 +347,7 @@ def _first_counts(conn: Connection, batches: Sequence[int], limit: int) -> dict[
 
 def _summary(row: Any, counts: dict[str, int], max_jobs: int) -> Summary:
     if row.ended_at is not None:
-        return Summary(**row._asdict(), unfinished=0, partial=False)
+        counts = {name: getattr(row, name) or 0 for name in (*ENDED, PURGED)}
     return Summary(
         **row._asdict() | {name: counts.get(name, 0) for name in (*ENDED, PURGED)},
         unfinished=sum(counts.get(state, 0) for state in NOT_ENDED),

@@ -25,6 +25,7 @@ class DebounceFeature(Feature):
     """The feature that turns the debounced calls of a key into one run."""
 
     name = "debounce"
+    row_formats = (sql.ROW_FORMAT,)
     tables = {schema.debounce: None}  # a row is deleted when its job is due
 
     @override
@@ -41,7 +42,7 @@ class DebounceFeature(Feature):
         job = sql.job_and_key(conn, job_id) if state in {State.PENDING, State.RUNNING} else None
         if job is None or job.key is None:
             return None
-        rows = [row for row in sql.rows_of(conn, [sql.key_hash(job.key)]) if job.job in json.loads(row.job_names)]
+        rows = [row for row in sql.rows_of(conn, [sql.key_hash(job.key)]) if json.dumps(job.job) in row.job_names]
         if (last := last_call(rows)) is None:
             return None
         if applied_to(last) is not None:

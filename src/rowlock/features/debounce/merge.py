@@ -6,7 +6,6 @@ the call's arguments, or a later call replaces it.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -81,15 +80,24 @@ class Merge:
         seen = sql.rows_of(self._conn, key_hashes)
         self._seen = {row.id for row in seen}
         locked = sql.lock_rows(self._conn, self._db, self._seen)
-        groups: dict[int, list[Any]] = {}
-        for ids in _by_job_and_key(seen):
-            if all(id in locked for id in ids):
-                rows = [locked[id] for id in ids]
+        groups = _by_job_and_key(sql.with_job_names(self._db, seen))
+        return self._bursts([locked[id] for id in ids] for ids in groups if all(id in locked for id in ids))
+
+    def _bursts(self, groups: Iterable[list[Any]]) -> list[_Burst]:
+        """Read the last call of each group of locked rows. If it is unreadable, use the call before it."""
+        bursts: list[_Burst] = []
+        while groups:
+            by_last: dict[int, tuple[list[Any], Any]] = {}
+            for rows in groups:
                 if (last := last_call(rows)) is None:  # only markers: a savepoint has undone their calls
                     self._discard(rows)
                 else:
-                    groups[last.id] = rows
-        return [_Burst(groups[id], locked[id], call) for id, call in sql.calls_of(self._conn, groups).items()]
+                    by_last[last.id] = rows, last
+            calls = sql.calls_of(self._conn, self._db, by_last)
+            bursts += [_Burst(*by_last[id], call) for id, call in calls.items()]
+            unreadable = (each for id, each in by_last.items() if id not in calls)
+            groups = [[row for row in rows if row.token != last.token] for rows, last in unreadable]
+        return bursts
 
     def _find_active(self, bursts: Iterable[_Burst]) -> dict[tuple[str, str], KeyedJob]:
         keys: dict[tuple[str, ...], list[str]] = {}
@@ -177,13 +185,12 @@ def last_call(rows: Sequence[Any]) -> Any:
     return max(calls, key=lambda row: (row.status == Status.NEW, commits.get(row.token, row.id)), default=None)
 
 
-def _by_job_and_key(rows: Sequence[Any]) -> Iterable[list[int]]:
+def _by_job_and_key(rows: Sequence[tuple[Any, tuple[str, ...]]]) -> Iterable[list[int]]:
     """Group the rows' ids by job and key. Calls under a renamed job's old and new names share a group."""
-    names: dict[str, list[str]] = {stored: json.loads(stored) for stored in {row.job_names for row in rows}}
-    current = {name: each[0] for each in sorted(names.values(), key=len) for name in each}
+    current = {name: each[0] for each in sorted({names for _, names in rows}, key=len) for name in each}
     groups: dict[tuple[str, str], list[int]] = {}
-    for row in rows:
-        groups.setdefault((current[names[row.job_names][0]], row.key_hash), []).append(row.id)
+    for row, names in rows:
+        groups.setdefault((current[names[0]], row.key_hash), []).append(row.id)
     return groups.values()
 
 

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
+import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.model.enqueue_options import EARLIEST
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.jobs.insert import check_stored
+from rowlock.store.row_format import RowFormat
 from rowlock.store.types import IS_CANCELLED
-from rowlock.store.utc_datetime import Instant
+from rowlock.store.utc_datetime import LATEST, Instant
 
 T = TypeVar("T", int, str)
 
@@ -42,6 +46,33 @@ def _chunks(values: Collection[T]) -> Iterator[list[T]]:
 
 
 # --- calls --------------------------------------------------------------------------------------------------------
+
+
+def _job_names(row: Any) -> tuple[str, ...]:
+    Status(row.status)
+    return msgspec.json.decode(row.job_names, type=Annotated[tuple[str, ...], msgspec.Meta(min_length=1)])
+
+
+def _call(row: Any) -> DebouncedCall:
+    call = DebouncedCall.decode(row.request)
+    check_stored(call, call.request)
+    if (_job_names(row), row.key_hash, call.request.key) != (call.names, key_hash(call.key), call.key):
+        raise ValueError("the columns don't match the call")
+    if not all(EARLIEST <= time < LATEST for time in (row.created_at, call.enqueued_at)):
+        raise ValueError("the call's time is out of range")
+    return call
+
+
+_c = schema.debounce.c
+_OLDEST = select(schema.debounce).order_by(_c.check_at)
+_NAMES = RowFormat(_c.id, _job_names, _OLDEST)
+_CALLS = RowFormat(_c.id, _call, _OLDEST)
+ROW_FORMAT = RowFormat(_c.id, lambda row: _job_names(row) if row.status == Status.COMMIT else _call(row), _OLDEST)
+
+
+def with_job_names(db: SqlContext, rows: Iterable[Any]) -> list[tuple[Any, tuple[str, ...]]]:
+    """Return the readable ones of these rows, each with its job's current and earlier names."""
+    return _NAMES.read(db, rows)
 
 
 def append(conn: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
@@ -94,11 +125,11 @@ SELECT id, status, token, job_id, created_at FROM rowlock_debounce {db.dialect.i
     return found
 
 
-def calls_of(conn: Connection, ids: Collection[int]) -> dict[int, DebouncedCall]:
-    """Return the calls that these rows store."""
+def calls_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, DebouncedCall]:
+    """Return the calls that these rows store. Unreadable ones are missing."""
     c = schema.debounce.c
-    rows = (row for part in _chunks(ids) for row in fetch(conn, select(c.id, c.request).where(c.id.in_(part))))
-    return {row.id: DebouncedCall.decode(row.request) for row in rows}
+    rows = (row for part in _chunks(ids) for row in fetch(conn, select(schema.debounce).where(c.id.in_(part))))
+    return {row.id: call for row, call in _CALLS.read(db, rows)}
 
 
 def update_row(conn: Connection, id: int, status: Status, job_id: int, first_at: datetime, check_at: datetime) -> None:

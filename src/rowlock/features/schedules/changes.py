@@ -49,7 +49,9 @@ def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequ
     row, now = sql.furthest(rows), database_now(conn, db)
     old, paused = decode_schedule(row.timing), any(each.paused_at for each in rows)
     cursor, backlog = max(now, row.cursor_at), list[datetime]()
-    if catch_up and old is not None and not paused:
+    if not sql.ROW_FORMAT.is_readable(row):
+        cursor = now
+    elif catch_up and old is not None and not paused:
         if old.fingerprint == definition.schedule.fingerprint:
             cursor, backlog = row.cursor_at, row.backlog_times
         else:
@@ -179,7 +181,8 @@ def set_paused(conn: Connection, db: Database, rows: Sequence[Row], *, paused: b
     row, now = sql.furthest(rows), database_now(conn, db)
     values: dict[str, Any] = {"paused_at": now, "next_at": None}
     if not paused:
-        cursor, schedule = max(now, row.cursor_at), decode_schedule(row.timing)
+        cursor = max(now, row.cursor_at) if sql.ROW_FORMAT.is_readable(row) else now
+        schedule = decode_schedule(row.timing)
         next_at = schedule.next(cursor) if schedule else cursor
         values = {"paused_at": None, "cursor_at": cursor, "next_at": next_at, "backlog": "", "problem": ""}
     sql.update(conn, [each.id for each in rows], values | {"updated_at": now})

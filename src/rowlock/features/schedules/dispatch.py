@@ -99,8 +99,9 @@ class Dispatcher:
             rows = sql.lock(conn, [only], skip_locked=True) if only else sql.lock_due(conn, db, now, after, BATCH_SIZE)
             if rows:  # read the clock again, because more runs are due if locking was slow
                 now = database_now(conn, db)
-            payload_schemas.load(conn, db, {row.signature for row in rows})
-            due, unresolved, last = self._plan(conn, db, [row for row in rows if row.name not in exclude], now)
+            readable = [row for row, _ in sql.ROW_FORMAT.read(db, rows) if row.name not in exclude]
+            payload_schemas.load(conn, db, {row.signature for row in readable})
+            due, unresolved, last = self._plan(conn, db, readable, now)
             last = last or (rows[-1] if len(rows) == BATCH_SIZE else None)
             result = Dispatched(
                 missed={each.row.name: each.plan.missed for each in due if each.plan.missed},
@@ -148,12 +149,12 @@ class Dispatcher:
         return list(due.values()), unresolved, None
 
     def _with_aliases(self, conn: Connection, db: Database, row: Row) -> list[Row]:
-        """Lock a declared schedule's row and alias rows. Return [] if any is locked elsewhere, or its times differ."""
+        """Lock a declared schedule's row and alias rows. Return [] if any is locked, unreadable or has other times."""
         definition = self._resolver.by_name[row.name]
         if len(definition.names) == 1:
             return [row]
         rows = sql.lock(conn, definition.names, skip_locked=True)
-        complete = len(rows) == len(sql.read(conn, db, definition.names))
+        complete = len(sql.ROW_FORMAT.read(db, rows)) == len(sql.read(conn, db, definition.names))
         return rows if complete and not is_changed(definition, rows) else []
 
     def _enqueue(self, conn: Connection, db: Database, due: Sequence[_Due], result: Dispatched) -> None:

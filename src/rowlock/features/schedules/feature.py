@@ -12,7 +12,7 @@ from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import Definition, declared_schedules
 from rowlock.features.schedules.resolver import NAME_TAKEN, NAME_TAKEN_ADVICE, is_name_taken
 from rowlock.features.schedules.scheduler import Scheduler
-from rowlock.features.schedules.sql import Row
+from rowlock.features.schedules.sql import ROW_FORMAT, Row
 from rowlock.model.problems import Problem
 from rowlock.store import schema
 from rowlock.store.database import Database
@@ -26,6 +26,7 @@ class SchedulesFeature(Feature):
 
     name = "schedules"
     fault_points = ("scheduler", "cursor-advanced")
+    row_formats = (ROW_FORMAT,)
     tables = {schema.schedule: None, schema.scheduler: None}
 
     @override

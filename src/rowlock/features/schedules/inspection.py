@@ -143,7 +143,7 @@ def _describe(
             lag=now - min(next_at or now, now),
             last=row.last_run_at if row else None,
             last_state=states.get(row.last_id) if row else None,
-            recent_ids=tuple(map(int, row.recent_ids.split())) if row else (),
+            recent_ids=tuple(row.job_ids) if row else (),
             problem=f"{cause}; {ADVICE}" if state is ScheduleState.BROKEN else cause,
             cause=cause,
             arguments=arguments,
@@ -162,6 +162,8 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> t
             return ScheduleState.CHANGED, "these new times take over once no live worker declares the old ones"
         return ScheduleState.CHANGED, "no worker starts before these new times are accepted"
     row = rows[0]
+    if not all(map(sql.ROW_FORMAT.is_readable, rows)):
+        return ScheduleState.BROKEN, "its row in rowlock_schedule can't be read"
     resolved = resolver.resolve(row)
     if resolved is Fault.UNDECLARED:
         return ScheduleState.GONE, "it was removed from the code, or belongs to another program"

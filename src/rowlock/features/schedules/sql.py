@@ -7,6 +7,7 @@ run at the same time.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -18,18 +19,23 @@ import msgspec
 from sqlalchemy import Select, String, cast, func, or_, select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.features.schedules.calls import decode_call
+from rowlock.model.enqueue_options import EARLIEST
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import announced_since
+from rowlock.store.row_format import RowFormat
 from rowlock.store.types import JobVersion
+from rowlock.store.utc_datetime import LATEST
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 T = TypeVar("T")
 RECENT_RUNS = 10
 ACTIVE = (State.PENDING, State.RUNNING)
 _CHUNK = 250
+_JOB_ID = re.compile("[0-9]{1,18}")
 c = schema.schedule.c
 
 
@@ -66,18 +72,23 @@ class Row(msgspec.Struct, gc=False):
         return bool(self.fingerprint)
 
     @property
+    def job_ids(self) -> list[int]:
+        """The job ids of the last runs, newest first. Anything else in the column is ignored."""
+        return [int(each) for each in self.recent_ids.split()[:RECENT_RUNS] if _JOB_ID.fullmatch(each)]
+
+    @property
     def last_id(self) -> int | None:
         """The job id of the last run. The job may have been deleted since."""
-        return int(self.recent_ids.partition(" ")[0]) if self.recent_ids else None
+        return next(iter(self.job_ids), None)
 
     @property
     def backlog_times(self) -> list[datetime]:
         """The runs that were due, but not yet enqueued, when the times were changed."""
-        return [datetime.fromisoformat(each) for each in self.backlog.split()]
+        return _times(self.backlog)
 
     def recent_with(self, job_ids: Sequence[int]) -> str:
         """Return `recent_ids` with these job ids prepended, newest first."""
-        return " ".join(list(dict.fromkeys([*map(str, reversed(job_ids)), *self.recent_ids.split()]))[:RECENT_RUNS])
+        return " ".join([str(id) for id in dict.fromkeys([*reversed(job_ids), *self.job_ids])][:RECENT_RUNS])
 
 
 class Advance(NamedTuple):
@@ -104,6 +115,28 @@ _SELECT = select(*(c[name] for name in Row.__struct_fields__))
 def id_of(name: str) -> str:
     """Return a schedule's primary key. Unlike the name, it is short, and the same in every character set."""
     return sha256(name.encode()).hexdigest()[:32]
+
+
+class _Timing(msgspec.Struct):
+    triggers: list[dict[str, Any]]
+
+
+def _check(row: Any) -> None:
+    """Raise an exception if the row is malformed. `Resolver` decides whether this program can run a well-formed one."""
+    if row.id != id_of(_string(row.name)):
+        raise ValueError("the id isn't the hash of the name")
+    if not all(EARLIEST <= time < LATEST for time in (row.cursor_at, *_times(row.backlog))):
+        raise ValueError("a time is out of range")
+    if not row.fingerprint:
+        msgspec.json.decode(row.timing, type=_Timing)
+        decode_call(row.request)
+
+
+def _times(backlog: str) -> list[datetime]:
+    return [datetime.fromisoformat(each) for each in backlog.split()]
+
+
+ROW_FORMAT = RowFormat(c.name, _check, _SELECT.where(c.next_at.is_not(None)).order_by(c.next_at))
 
 
 def furthest(rows: Iterable[Row]) -> Row:

@@ -21,6 +21,7 @@ from sqlalchemy.util import await_only
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
+from rowlock.store.row_format import RowFormat
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -169,12 +170,16 @@ def list_(
     if after is not None:
         wanted.append(c.id < after)
     rows = conn.execute(select(schema.audit).where(*wanted).order_by(c.id.desc()).limit(limit + 1)).all()
-    items = [_entry(row) for row in rows[:limit]]
-    return AuditPage(items, items[-1].id if len(rows) > limit else None)
+    items = [entry for _, entry in ROW_FORMAT.read(db, rows[:limit])]
+    return AuditPage(items, rows[limit - 1].id if len(rows) > limit else None)
 
 
 def _entry(row: Row[Any]) -> AuditEntry:
-    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.actor)  # noqa: SLF001 - public, in spite of its name
+    detail = {**json.loads(row.detail)}  # anything but an object raises TypeError
+    return AuditEntry(row.id, row.at, row.action, detail, row._mapping["count"], row.actor)  # noqa: SLF001 - public, in spite of its name
+
+
+ROW_FORMAT = RowFormat(schema.audit.c.id, _entry, select(schema.audit).order_by(schema.audit.c.id.desc()))
 
 
 def _plain(value: object) -> object:

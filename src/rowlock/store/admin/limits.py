@@ -74,11 +74,11 @@ def _reopen(conn: Connection, db: SqlContext, limit: str) -> None:
     conn.execute(schema.wait_list.update().where(waiting).values(opens_at=database_now(conn, db)))
 
 
-def left_over(conn: Connection, _db: SqlContext, jobs: Collection[str], known: Collection[str]) -> list[str]:
+def left_over(conn: Connection, db: SqlContext, jobs: Collection[str], known: Collection[str]) -> list[str]:
     """Return the limits that pending jobs of these names still use, but that aren't in `known`."""
     c = schema.job.c
     pending = select(c.id).where(c.state == "pending", c.job.in_(jobs)).limit(1)
-    others = [name for name in read_numbers(conn) if name not in known]
+    others = [name for name in read_numbers(conn, db) if name not in known]
     return [name for name in others if conn.execute(pending.where(_is_of(c.limit_name, name))).first()]
 
 
@@ -99,7 +99,7 @@ def list_(conn: Connection, db: SqlContext) -> tuple[LimitInfo, ...]:
             numbers.is_set,
             counts[name],
         )
-        for name, numbers in read_numbers(conn).items()
+        for name, numbers in read_numbers(conn, db).items()
     )
 
 

@@ -34,8 +34,10 @@ class Index:
 class Ddl:
     """The DDL that the databases share.
 
-    A table's `info` can have `checks` (conditions by name), `check_times` (refuse times that Python can't read) and
-    `mysql_columns` (further column definitions). A column's `info` can have `default_now`.
+    A table's `info` can have `checks` (conditions by name), `mysql_columns` (further column definitions) and
+    `blobs` (the text columns whose readers can handle a BLOB on SQLite). A column's `info` can have `default_now`.
+
+    Constraints refuse times that Python can't read, because one of them would fail every query that selects it.
     """
 
     identity: ClassVar[str]
@@ -43,14 +45,12 @@ class Ddl:
     instant: ClassVar[str]
     now: ClassVar[str | None] = None
     readable_time: ClassVar[str]
+    """The condition that the column `{0}` holds a time that Python can read."""
     quote: ClassVar[str] = '"'
 
     def table(self, table: Table[Any]) -> dict[str, str]:
         """Return the statements that create a table and its constraints, by the name of what each creates."""
-        checks = dict(table.info.get("checks", {}))
-        if table.info.get("check_times"):
-            times = [column.name for column in table.columns if isinstance(column.type, Instant)]
-            checks[f"{table.name}_times"] = " AND ".join(f"{name} {self.readable_time}" for name in times)
+        checks: Mapping[str, str] = table.info.get("checks", {})
         return {table.name: self._create(table)} | {
             name: f"ALTER TABLE {table.name} ADD CONSTRAINT {name} CHECK ({check})" for name, check in checks.items()
         }
@@ -96,7 +96,11 @@ class Ddl:
         return f"PRIMARY KEY ({', '.join(column.name for column in table.primary_key)})"
 
     def _extra_lines(self, table: Table[Any]) -> list[str]:
-        return []
+        return [
+            f"CONSTRAINT {table.name}_{each.name}_is_time CHECK ({self.readable_time.format(each.name)})"
+            for each in table.columns
+            if isinstance(each.type, Instant)
+        ]
 
     def _options(self, table: Table[Any]) -> str:
         return ""
@@ -109,7 +113,7 @@ class PostgreSQLDdl(Ddl):
     random_id = "replace(CAST(gen_random_uuid() AS text), '-', '')"
     instant = "timestamptz"
     now = "clock_timestamp()"
-    readable_time = "BETWEEN timestamptz '0001-01-02 00:00:00+00' AND timestamptz '9999-12-31 23:59:59.999999+00'"
+    readable_time = "{0} BETWEEN timestamptz '0001-01-02 00:00:00+00' AND timestamptz '9999-12-31 23:59:59.999999+00'"
 
     def _string(self, kind: Any) -> str:
         return "text" if isinstance(kind, Text) else 'text COLLATE "C"'
@@ -121,7 +125,8 @@ class MySQLDdl(Ddl):
     identity = "bigint NOT NULL AUTO_INCREMENT PRIMARY KEY"
     random_id = "LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 32)"
     instant = "datetime(6)"
-    readable_time = "> '1000-01-01'"
+    # Depending on `sql_mode`, a column accepts month 0, day 0 and February 30.
+    readable_time = "{0} > '1000-01-01' AND DAYOFMONTH({0}) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY({0})), 0)"
     quote = "`"
     max_key_length = 768
     """The max index key length in characters: InnoDB allows 3,072 bytes, and a character takes up to four."""
@@ -143,7 +148,8 @@ class MySQLDdl(Ddl):
 
     def _extra_lines(self, table: Table[Any]) -> list[str]:
         # With an indexed virtual column, MariaDB locks the table to add or drop any column. MySQL's default is VIRTUAL.
-        return [line.replace(" VIRTUAL", " /*M! STORED */") for line in table.info.get("mysql_columns", ())]
+        columns = [line.replace(" VIRTUAL", " /*M! STORED */") for line in table.info.get("mysql_columns", ())]
+        return columns + super()._extra_lines(table)
 
     def _options(self, table: Table[Any]) -> str:
         # Use a binary NO PAD collation, so that 'a' and 'a ' differ. The conditional comments select MySQL's or
@@ -172,9 +178,9 @@ class SQLiteDdl(Ddl):
                 f"{definition} CONSTRAINT {name}_is_time CHECK ({name} IS NULL OR {name} GLOB '{self.time_pattern}'"
                 f" AND {name} >= '0001' AND {seconds} IS strftime('%Y-%m-%d %H:%M:%S', {seconds}, '+0 days'))"
             )
-        if isinstance(column.type, Integer) and not column.nullable:
-            return f"{definition} CHECK (typeof({name}) = 'integer')"
-        return definition
+        if name in column.table.info.get("blobs", ()):
+            return definition
+        return f"{definition} CHECK (typeof(\"{name}\") IN ('{self._type(column)}', 'null'))"
 
     def _type(self, column: Column[Any]) -> str:
         return "integer" if isinstance(column.type, Integer) else "text"

@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.durations import about
+from rowlock.model.durations import MAX_DELAY, about, whole_ms
 from rowlock.model.problems import command_hint
+from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.row_format import RowFormat
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -60,19 +62,24 @@ class LimitValues(NamedTuple):
     """Whether an operator has overridden a value."""
 
 
-def read_numbers(conn: Connection) -> dict[str, LimitValues]:
+def _effective_values(row: Any) -> LimitValues:
+    if row.rate is not None or row.every_ms is not None:
+        check_int(row.every_ms, what="every_ms", low=1, high=whole_ms(MAX_DELAY))
+    return LimitValues(
+        row.concurrency if row.set_concurrency is None else row.set_concurrency,
+        # A rate override applies only if the application declares a rate, which defines the window.
+        row.rate if row.set_rate is None or row.rate is None else row.set_rate,
+        row.every_ms,
+        is_set=row.set_concurrency is not None or row.set_rate is not None,
+    )
+
+
+ROW_FORMAT = RowFormat(schema.limit.c.name, _effective_values, select(schema.limit).order_by(schema.limit.c.name))
+
+
+def read_numbers(conn: Connection, db: SqlContext) -> dict[str, LimitValues]:
     """Return each limit's effective values: the operator's override, or else the declared value."""
-    rows = conn.execute(select(schema.limit).order_by(schema.limit.c.name))
-    return {
-        row.name: LimitValues(
-            row.concurrency if row.set_concurrency is None else row.set_concurrency,
-            # A rate override applies only if the application declares a rate, which defines the window.
-            row.rate if row.set_rate is None or row.rate is None else row.set_rate,
-            row.every_ms,
-            is_set=row.set_concurrency is not None or row.set_rate is not None,
-        )
-        for row in rows
-    }
+    return {row.name: values for row, values in ROW_FORMAT.read(db, conn.execute(ROW_FORMAT.checked))}
 
 
 class Capacity:
@@ -89,7 +96,7 @@ class Capacity:
 
     @cached_property
     def _limits(self) -> dict[str, LimitValues]:
-        return read_numbers(self._conn)
+        return read_numbers(self._conn, self._db)
 
     def _values_of(self, limit: str) -> LimitValues:
         """Return a limit's values. A limit that no worker has declared yet has a concurrency of 0."""

@@ -9,15 +9,18 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Protocol
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, RowlockError
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.durations import MAX_DELAY, whole_ms
+from rowlock.model.enqueue_options import EARLIEST, Enqueued, EnqueueRequest
+from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX
 from rowlock.model.settlement import State
+from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
 from rowlock.store.db import database_now
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.types import KeyedJob, Row
@@ -47,6 +50,28 @@ class JobPolicy(Protocol):
     def timeout_ms(self) -> int:
         """The default timeout, in milliseconds."""
         ...
+
+
+def check_stored(job: JobPolicy, request: EnqueueRequest) -> None:
+    """Raise an exception if a call that was read from a table has a value that the insert could refuse."""
+    for name in (job.name, job.names[0], *job.names):
+        check_text(name, what="a name", high=NAME_BYTES)
+    for text, high in ((request.fingerprint, 64), (request.queue, QUEUE_BYTES), (request.key, KEY_BYTES)):
+        if text is not None:
+            check_text(text, what="an option", high=high)
+    if any("\0" in text for text in (request.payload, request.headers, request.lock, request.limit) if text):
+        raise ValueError("a string has a NUL character")
+    if any(len(text) > KEY_BYTES for text in (request.lock, request.limit) if text):
+        raise ValueError("a lock or a limit is too long")
+    check_int(request.priority, what="priority", low=0, high=PRIORITY_MAX)
+    check_int(job.max_attempts, what="max_attempts", low=1, high=MAX_ATTEMPTS)
+    check_int(request.timeout_ms or job.timeout_ms, what="timeout_ms", low=1, high=whole_ms(TIMEOUT_MAX))
+    check_int(job.dedupe_ms, what="dedupe_ms", low=0, high=whole_ms(DEDUPE_MAX))
+    for when in (request.run_at, request.delay_ms, request.expires, request.debounce_ms, request.debounce_max_ms):
+        if isinstance(when, int):
+            check_int(when, what="a duration", low=0, high=whole_ms(MAX_DELAY))
+        elif when is not None and when.astimezone(UTC) < EARLIEST:
+            raise ValueError("a time is before 1970")
 
 
 class Insertion:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from sqlalchemy import func, select, text
+from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
@@ -22,14 +22,18 @@ REFRESH_AFTER = timedelta(days=1)
 
 
 def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
-    """Store the worker's job versions if they are missing or stale. The check is cached for `CHECK_EVERY`."""
+    """Store the worker's job versions if they are missing, stale or damaged. The check is cached for `CHECK_EVERY`."""
     host_now, checked_at = db.clock.host_now(), db.version_sets.get(versions.id)
     if checked_at is not None and abs(host_now - checked_at) < CHECK_EVERY:
         return
     c = schema.version_set.c
     # The host's clock is exact enough for an age in days.
-    fresh = select(func.count()).where(c.set_id == versions.id, c.stored_at > host_now - REFRESH_AFTER)
-    if conn.execute(fresh).scalar_one() < len(versions.lease_ms):
+    fresh = (c.set_id == versions.id, c.stored_at > host_now - REFRESH_AFTER)
+    stored = {
+        (job if isinstance(job, str) else job.decode(errors="replace"), fingerprint): lease_ms
+        for job, fingerprint, lease_ms in conn.execute(select(c.job, c.fingerprint, c.lease_ms).where(*fresh))
+    }
+    if not versions.lease_ms.items() <= stored.items():
         _store(conn, db, versions)
         if db.in_transaction(conn):  # the write may still be rolled back, so check again next time
             return
@@ -40,7 +44,7 @@ def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
     """Upsert the job versions in autocommit, so that a stalled worker can't keep these shared rows locked."""
     stored_at = db.dialect.to_db(max(database_now(conn, db), db.clock.host_now()))
     insert = "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
-    refresh = db.dialect.or_update("set_id, job, fingerprint", "stored_at")
+    refresh = db.dialect.or_update("set_id, job, fingerprint", "lease_ms", "stored_at")
     ordered = sorted(versions.lease_ms.items())  # a consistent order prevents deadlocks
     for start in range(0, len(ordered), db.dialect.max_batch):
         rows, params = list[str](), {"set_id": versions.id, "stored_at": stored_at}

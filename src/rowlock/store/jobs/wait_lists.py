@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import func, literal, text
+from sqlalchemy import func, literal, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
@@ -25,6 +25,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
 from rowlock.store.jobs.capacity import Capacity
+from rowlock.store.row_format import RowFormat
 from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source
 
 if TYPE_CHECKING:
@@ -57,6 +58,15 @@ class WaitList(NamedTuple):
 def wait_list_of(queue: str, job: str, fingerprint: str, lock: str | None, limit: str | None) -> WaitList:
     """Return the wait list for this queue, job version, lock and limit."""
     return WaitList(digest(queue, job, fingerprint, lock or "", limit or "").hex()[:32], job, fingerprint, lock, limit)
+
+
+def _check_key(row: Any) -> None:
+    if row.wait_key != wait_list_of(row.queue, row.job, row.fingerprint, row.lock_name, row.limit_name).wait_key:
+        raise ValueError("the key isn't the hash of the other columns")
+
+
+ROW_FORMAT = RowFormat(schema.wait_list.c.wait_key, _check_key, select(schema.wait_list))
+"""Only `app.status()` uses this. Parking another job on a damaged list repairs the list."""
 
 
 class WaitLists:
@@ -180,7 +190,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         statement = text(f"""
 INSERT INTO rowlock_wait_list (wait_key, queue, job, fingerprint, lock_name, limit_name, opens_at)
 VALUES (:wait_key, :queue, :job, :fingerprint, :lock_name, :limit_name, :opens_at)
-{dialect.or_update("wait_key", "opens_at")}""")
+{dialect.or_update("wait_key", "queue", "job", "fingerprint", "lock_name", "limit_name", "opens_at")}""")
         self._conn.execute(
             statement,
             [each._asdict() | {"queue": queue, "opens_at": dialect.to_db(opens_at.get(each, ALWAYS))} for each in full],

@@ -24,7 +24,7 @@ from rowlock.worker.feature import consumed_tables, features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import describe_error, log
-from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Pauses
+from rowlock.worker.monitoring.outage import Pauses
 from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.process.http import application
 from rowlock.worker.registry import served_databases
@@ -87,7 +87,7 @@ async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) 
             continue
         try:
             await step()
-        except DATABASE_FAILURES as error:
+        except Exception as error:  # noqa: BLE001 - whatever is wrong with one tenant, the others are served
             log.error("schema %r isn't served until this is fixed: %s", db.tenant, describe_error(error))
             worker.prepare_later(db, step)
             lost_s += monotonic() - began

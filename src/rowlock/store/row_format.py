@@ -1,0 +1,70 @@
+"""Decode the rows of Rowlock's own tables one by one, so that an unreadable row affects no other.
+
+Constraints keep out times and types that a driver can't read. They can't check JSON or other structured text. A row
+whose content can't be decoded is skipped and left unchanged, because a newer release may have written it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from sqlalchemy import Column, Select
+from sqlalchemy.engine import Connection
+
+from rowlock.model.validation import shown
+
+if TYPE_CHECKING:
+    from rowlock.store.db import SqlContext
+
+T = TypeVar("T")
+MAX_CHECKED = 200
+"""The number of rows of each table that `app.status()` decodes."""
+MAX_LOGGED = 1_000
+log = logging.getLogger("rowlock")
+
+
+@dataclass(frozen=True, slots=True)
+class RowFormat(Generic[T]):
+    """How the rows of one table are decoded."""
+
+    key: Column[Any]
+    """The column that names a row in messages."""
+    decode: Callable[[Any], T]
+    """Returns a row's content, and raises any exception if the row is unreadable. It must not send a statement."""
+    checked: Select[Any]
+    """Selects the rows for `app.status()`. Only the first are checked, so those that matter most must come first."""
+
+    def read(self, db: SqlContext, rows: Iterable[Any]) -> list[tuple[Any, T]]:
+        """Return the readable rows, each with its content. Log each of the others once."""
+        found: list[tuple[Any, T]] = []
+        for row in rows:
+            try:
+                found.append((row, self.decode(row)))
+            except Exception as error:  # noqa: BLE001 - a stored value can make a decoder raise anything
+                name = f"{self.key.table.name} with {self.key.name} {self._key_of(row)}"
+                if name not in db.unreadable_rows and len(db.unreadable_rows) < MAX_LOGGED:
+                    db.unreadable_rows.add(name)
+                    # The exception's message may quote a job's arguments.
+                    cause = type(error).__name__
+                    log.warning("database %r: skipped the row of %s, which can't be read (%s)", db.name, name, cause)
+        return found
+
+    def is_readable(self, row: Any) -> bool:
+        """Return whether a row can be decoded."""
+        try:
+            self.decode(row)
+        except Exception:  # noqa: BLE001 - as in `read`
+            return False
+        return True
+
+    def find_unreadable(self, conn: Connection) -> list[str]:
+        """Return the keys of the unreadable rows among the first `MAX_CHECKED`, formatted for a message."""
+        rows = conn.execute(self.checked.limit(MAX_CHECKED)).all()
+        return [self._key_of(row) for row in rows if not self.is_readable(row)]
+
+    def _key_of(self, row: Any) -> str:
+        key = getattr(row, self.key.name)
+        return shown(key.decode(errors="replace") if isinstance(key, bytes) else key)

@@ -1,0 +1,291 @@
+"""Whatever a column holds, the worker, the commands and the dashboard go on."""
+
+from __future__ import annotations
+
+import json
+import random
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import Access, App, BatchEnded, Context, Every
+from rowlock.features.batches.finalizer import BatchFinalizer
+from rowlock.store import schema, workers
+from rowlock.store.utc_datetime import Instant
+from rowlock.worker.monitoring.outage import Pauses
+from support.cli import commands
+from support.crawler import crawl, routes
+from support.databases import Database
+from support.live import Live
+from support.queue_tables import Queue, every_form
+from support.visitor import Visitor
+from support.waiting import wait_until
+
+ONCE: Any = {"max_attempts": 1, "timeout": 30}
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
+# Values are SQL, because a column's type would refuse to bind most of them.
+ANY = ("NULL", "'x'", "''", "x'ff00'", "1.5", "CAST(x'ff' AS text)")
+TEXTS = ("'{}'", "'[]'", "'null'", "'[[]]'", "'{\"a\": []}'", "'\"a''b'", "'²🦊'", f"'{'9' * 30}'", f"'{'[' * 2000}'")
+NUMBERS = ("-1", "0", str(2**31 - 1), str(-(2**31)), str(2**63 - 1), str(-(2**63)))
+TIMES = (
+    *("'infinity'", "'-infinity'", "'20000-01-01'", "'0000-00-00'", "'2020-00-00'", "'2020-02-31 00:00:00.000000'"),
+    *("'0001-01-02 00:00:00.000000'", "'1000-01-02 00:00:00.000000'", "'9999-12-31 23:59:59.999999'"),
+)
+IN_JSON = (None, -1, 10**30, "", "\0", "x" * 2000, [], {}, "0001-01-01T00:00:00Z", "9999-12-31T23:59:59")
+COMMANDS = (
+    *("status", "workers", "audit", "limits list", "queues list", "schedules list", "retention", "migrate --check"),
+    *("jobs list", "jobs counts", "jobs list --state dead", "jobs show 1", "jobs explain 2", "batches show 1"),
+)
+
+
+class Shop:
+    """An application that uses every feature. `done` has the names of the calls that ran."""
+
+    def __init__(self, app_factory: Callable[..., App], database: Database) -> None:
+        self.live = Live(app_factory, database, workers=8)
+        self.app, self.done = self.live.app, set[str]()
+        self.app.limit("mail", rate=1_000, every="1s", concurrency=4)
+
+        def work(name: str, ctx: Context) -> str:
+            ctx.progress(1, 2, note=name)
+            self.done.add(name)
+            return name
+
+        def then(batch: BatchEnded, name: str) -> None:
+            self.done.add(name)
+
+        job = self.live.jobs.job
+        self.work = job(**ONCE, name="work", keep_result="1h")(work)
+        self.limited = job(**ONCE, name="limited", limit="mail", lock="{name}")(work)
+        self.then = job(**ONCE, name="then")(then)
+        self.queues: list[Queue] = []
+
+    def subscribe(self, form: str) -> None:
+        roles = ("priority", "run_at", "attempt", "processed_at", "headers", "partition")
+        self.queues.append(Queue(self.live, form, *roles, name=form.replace(" ", "_")))
+
+        def handle(body: str) -> None:
+            self.done.add(body)
+
+        self.queues[-1].subscribe(timeout=30)(handle)
+
+    def use_everything(self, tag: str) -> set[str]:
+        """Give work to every service, and return the names that `done` will get."""
+        self.work.enqueue(f"plain {tag}")
+        self.limited.enqueue(f"limited {tag}")
+        self.work.using(key=tag, debounce="1ms").enqueue(f"debounced {tag}")
+        with self.app.batch(then=self.then.prepare(name=f"callback {tag}")) as batch:
+            self.work.using(batch=batch).enqueue(f"member {tag}")
+        self.app.schedules.put(tag, self.work.prepare(f"scheduled {tag}"), Every("1d"))
+        self.execute(schema.schedule.update().where(schema.schedule.c.name == tag), DUE)
+        for queue in self.queues:
+            queue.add(f"{queue.form} {tag}", id=len(tag) * 1_000 + int(tag.strip("abcdefghijklmnopqrstuvwxyz ") or 0))
+        kinds = ("plain", "limited", "debounced", "callback", "member", "scheduled")
+        return {f"{kind} {tag}" for kind in (*kinds, *(queue.form for queue in self.queues))}
+
+    def execute(self, statement: Any, *parameters: Any) -> Any:
+        return self.live.store.run(lambda conn, _db: conn.execute(statement, *parameters).rowcount)
+
+    def rows(self, statement: Any) -> list[Any]:
+        return self.live.store.run(lambda conn, _db: conn.execute(statement).all())
+
+    def run_until(self, expected: set[str]) -> None:
+        """Run a worker until these calls have run, and each of its loops has made a round. No loop may fail."""
+
+        def loops() -> dict[str, Any]:
+            found = self.app.health()["loops"]
+            assert not {name: loop["error"] for name, loop in found.items() if loop["failures"]}
+            return found
+
+        with self.app.worker_thread():
+            wait_until(lambda: loops() and expected <= self.done, what=lambda: str(expected - self.done))
+            wait_until(lambda: all(loop["beat"] for name, loop in loops().items() if name in MAINTENANCE))
+
+
+DUE = {"cursor_at": datetime.now(UTC) - timedelta(days=1), "next_at": datetime.now(UTC) - timedelta(seconds=1)}
+MAINTENANCE = {"announcer", "rescuer", "expirer", "heartbeat"}
+
+
+@pytest.fixture
+def shop(app_factory: Callable[..., App], database: Database) -> Shop:
+    return Shop(app_factory, database)
+
+
+def fill(shop: Shop, table: sa.Table, count: int) -> None:
+    """Add plausible rows to any table, until it has `count`."""
+
+    def value(column: sa.Column[Any], n: int) -> object:
+        if isinstance(column.type, Instant):
+            return None if column.name == "ended_at" and column.nullable else datetime.now(UTC)
+        return n if isinstance(column.type, sa.Integer) else "{}" if isinstance(column.type, sa.Text) else f"row{n}"
+
+    columns = [each for each in table.c if each is not table.autoincrement_column]
+    if missing := range(len(shop.rows(sa.select(table))) + 1, count + 1):
+        shop.execute(table.insert(), [{each.name: value(each, n) for each in columns} for n in missing])
+
+
+def bad_values(column: sa.Column[Any], stored: object, chance: random.Random) -> list[str]:
+    """Return SQL for bad values of this column, in random order."""
+    kind = column.type
+    values = [
+        *ANY,
+        *(NUMBERS if isinstance(kind, sa.Integer) else TIMES if isinstance(kind, Instant | sa.DateTime) else TEXTS),
+    ]
+    if isinstance(stored, str) and stored.startswith('{"'):  # valid JSON with one wrong field
+        for wrong in IN_JSON:
+            document = json.loads(stored)
+            part = chance.choice([document, *(each for each in document.values() if each and isinstance(each, dict))])
+            part[chance.choice(list(part))] = wrong
+            values.append(f"'{json.dumps(document)}'")
+    return chance.sample(values, len(values))
+
+
+def damage(shop: Shop, table: sa.Table, seed: int, chance: random.Random) -> None:
+    """Write a bad value into one column of each row, and so into every column."""
+    columns = list(table.c)
+    with shop.live.store.engine().connect() as conn:
+        if is_mysql := conn.dialect.name in {"mysql", "mariadb"}:
+            conn.exec_driver_sql("SET sql_mode = 'STRICT_ALL_TABLES,ALLOW_INVALID_DATES,NO_BACKSLASH_ESCAPES'")
+        for n, row in enumerate(conn.execute(sa.select(table).order_by(*table.primary_key)).mappings().all()):
+            column = columns[(n + seed) % len(columns)]
+            if table is schema.meta and not row["name"].startswith("row"):
+                continue  # a damaged schema version refuses the schema
+            if column is table.autoincrement_column and table.metadata is schema.metadata:
+                values = ["0", str(-n - 1)]  # the highest id would use up the sequence on SQLite and MySQL
+            else:
+                values = bad_values(column, row[column.name], chance)
+            this_row = table.update().where(*(key == row[key.name] for key in table.primary_key))
+            for value in values:
+                with suppress(sa.exc.DBAPIError):  # the database refuses this value, so try the next
+                    conn.execute(this_row.values({column: sa.literal_column(value)}))
+                    print(f"{column} = {value[:300]} in row {n + 1}")
+                    break
+        if is_mysql:
+            conn.invalidate()
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 40))])
+def test_bad_values_in_every_column_stop_nothing(  # contract: W7
+    shop: Shop,
+    dialect: str,
+    seed: int,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    forms = every_form(dialect)
+    shop.subscribe(forms[seed % len(forms)])
+    shop.run_until({"first"} if shop.work.enqueue("first") else set())  # the worker writes its own rows
+    for n in range(len(schema.schedule.c)):
+        shop.use_everything(f"bad {n}")
+    for state, step in (("dead", 7), ("running", 11), ("blocked", 13), ("succeeded", 17)):
+        ended = {"state": state, "attempt": 1, "lease_expires_at": LONG_AGO, "finished_at": LONG_AGO}
+        shop.execute(schema.job.update().where(schema.job.c.id % step == 0), ended)
+    shop.execute(schema.sweep.update(), {"next_at": None})
+    chance = random.Random(f"{dialect} {seed}")
+    for table in schema.metadata.tables.values():
+        fill(shop, table, len(table.c) + 2)
+    for table in (*schema.metadata.tables.values(), shop.queues[0].table):
+        damage(shop, table, seed, chance)
+    damaged = capsys.readouterr().out
+    with suppress(Exception):  # an override is an operator's wish, whatever its number
+        shop.app.limits.reset("mail")
+
+    def look() -> None:
+        assert shop.app.status().databases, shop.app.status().problems
+        with Visitor(shop.app.dashboard(authorize=lambda _: Access("ann", act=True, payloads=True))).client as client:
+            pages = crawl(client, [each for each in routes(client.app) if not each.path.startswith("/in/")])
+        assert not [page for page, response in pages.items() if response and response.status_code >= 500]
+
+    try:
+        look()
+        shop.live.store.version_sets.clear()  # as in a new process
+        shop.run_until(shop.use_everything("healthy"))
+        monkeypatch.setitem(sys.modules, "bad_rows", SimpleNamespace(app=shop.app))
+        with commands(capsys, tmp_path) as cli:
+            for command in COMMANDS:
+                result = cli("--debug", *command.split(), "bad_rows:app")
+                assert result.out or "has the id" in result.err, (command, result)
+    finally:
+        print(damaged)
+
+
+@pytest.mark.parametrize(
+    ("table", "column", "value"),
+    [
+        ("batch", "request", "{}"),
+        ("debounce", "request", "{}"),
+        ("debounce", "job_names", "[]"),
+        ("schedule", "backlog", "x"),
+        ("schedule", "timing", "x"),
+        ("worker", "queues", "x"),
+        ("audit", "detail", "[1]"),
+    ],
+)
+def test_an_unreadable_row_is_named_and_left_unchanged(  # contract: W7
+    shop: Shop, table: str, column: str, value: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop.use_everything("bad")
+    shop.live.store.run(workers.write_alive, "bad", "1", {"default": 1})
+    shop.app.queues.pause("other")
+    stored = getattr(schema, table)
+    shop.execute(stored.update(), {column: value})
+    [row] = before = shop.rows(sa.select(stored))
+
+    shop.run_until(shop.use_everything("healthy"))
+
+    assert shop.rows(sa.select(stored).where(stored.c[column] == value)) == before
+    key = "name 'bad'" if "name" in stored.c else f"id {row.id}"
+    [problem] = (each for each in shop.app.status().problems if each.kind == "unreadable_row")
+    assert problem.summary == f"1 row of {stored.name} can't be read: {key}"
+    assert problem.needs_attention
+    assert len(shop.app.audit.list().items) == (table != "audit")
+    assert caplog.text.count(f"skipped the row of {stored.name} with {key}") == 1
+
+
+def test_an_unreadable_call_hides_no_other_call_of_its_key(shop: Shop) -> None:  # contract: W7
+    shop.work.using(key="doc", debounce="1ms").enqueue("first")
+    [row] = shop.rows(sa.select(schema.debounce))
+    newer = {name: value for name, value in row._asdict().items() if name != "id"}
+    shop.execute(schema.debounce.insert(), newer | {"request": "{}", "token": "newer", "job_id": None})
+    shop.run_until({"first"})
+    assert [row.token for row in shop.rows(sa.select(schema.debounce))] == ["newer"]
+
+
+def test_a_put_repairs_an_unreadable_schedule(shop: Shop) -> None:  # contract: W7
+    shop.use_everything("digest")
+    shop.execute(schema.schedule.update(), {"backlog": "x", "recent_ids": "x"})
+    assert shop.app.schedules.get("digest").state == "broken"
+    shop.app.schedules.put("digest", shop.work.prepare("again"), Every("1d"))
+    assert shop.app.schedules.get("digest").state == "ok"
+
+
+@pytest.mark.databases("postgresql", reason="H1: about the worker, and SQLite has no schemas")
+def test_a_tenants_crashing_loop_does_not_end_the_worker(  # contract: H1
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = app_factory(settings={"database": {"default": {"url": database.url, "schemas": ["acme"]}}})
+    ran, work = list[int](), BatchFinalizer.work
+
+    @app.job(**ONCE)
+    def ping() -> None:
+        ran.append(1)
+
+    async def crash_for_tenant(self: BatchFinalizer) -> float:
+        return 1 / 0 if self.db.tenant else await work(self)
+
+    monkeypatch.setattr(BatchFinalizer, "work", crash_for_tenant)
+    monkeypatch.setattr(Pauses, "next", lambda _: 0.01)
+    with app.worker_thread():
+        wait_until(lambda: app.health()["loops"]["batches@default.acme"]["failures"] > 6)
+        ping.enqueue()
+        wait_until(lambda: ran)
+        assert app.health()["status"] == "ok"
