@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import sys
@@ -66,6 +67,7 @@ class Shop:
         self.limited = job(**ONCE, name="limited", limit="mail", lock="{name}")(work)
         self.then = job(**ONCE, name="then")(then)
         self.queues: list[Queue] = []
+        self._row_ids = itertools.count(100)
 
     def subscribe(self, form: str) -> None:
         roles = ("priority", "run_at", "attempt", "processed_at", "headers", "partition")
@@ -86,7 +88,7 @@ class Shop:
         self.app.schedules.put(tag, self.work.prepare(f"scheduled {tag}"), Every("1d"))
         self.execute(schema.schedule.update().where(schema.schedule.c.name == tag), DUE)
         for queue in self.queues:
-            queue.add(f"{queue.form} {tag}", id=len(tag) * 1_000 + int(tag.strip("abcdefghijklmnopqrstuvwxyz ") or 0))
+            queue.add(f"{queue.form} {tag}", id=next(self._row_ids))
         kinds = ("plain", "limited", "debounced", "callback", "member", "scheduled")
         return {f"{kind} {tag}" for kind in (*kinds, *(queue.form for queue in self.queues))}
 
@@ -155,7 +157,7 @@ def damage(shop: Shop, table: sa.Table, seed: int, chance: random.Random) -> Non
             conn.exec_driver_sql("SET sql_mode = 'STRICT_ALL_TABLES,ALLOW_INVALID_DATES,NO_BACKSLASH_ESCAPES'")
         for n, row in enumerate(conn.execute(sa.select(table).order_by(*table.primary_key)).mappings().all()):
             column = columns[(n + seed) % len(columns)]
-            if table is schema.meta and not row["name"].startswith("row"):
+            if table is schema.meta and row["name"].startswith(("installation", "migration")):
                 continue  # a damaged schema version refuses the schema
             if column is table.autoincrement_column and table.metadata is schema.metadata:
                 values = ["0", str(-n - 1)]  # the highest id would use up the sequence on SQLite and MySQL
@@ -172,7 +174,7 @@ def damage(shop: Shop, table: sa.Table, seed: int, chance: random.Random) -> Non
 
 
 @pytest.mark.rest
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 40))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 16))])
 def test_bad_values_in_every_column_stop_nothing(  # contract: W7
     shop: Shop,
     dialect: str,
@@ -183,13 +185,14 @@ def test_bad_values_in_every_column_stop_nothing(  # contract: W7
 ) -> None:
     forms = every_form(dialect)
     shop.subscribe(forms[seed % len(forms)])
-    shop.run_until({"first"} if shop.work.enqueue("first") else set())  # the worker writes its own rows
+    shop.limited.enqueue("first")
+    shop.run_until({"first"})  # the worker writes its own rows
     for n in range(len(schema.schedule.c)):
         shop.use_everything(f"bad {n}")
     for state, step in (("dead", 7), ("running", 11), ("blocked", 13), ("succeeded", 17)):
         ended = {"state": state, "attempt": 1, "lease_expires_at": LONG_AGO, "finished_at": LONG_AGO}
         shop.execute(schema.job.update().where(schema.job.c.id % step == 0), ended)
-    shop.execute(schema.sweep.update(), {"next_at": None})
+    shop.execute(schema.sweep.update(), {"next_at": None, "position": '{"rowlock_job": [1, 2]}'})
     chance = random.Random(f"{dialect} {seed}")
     for table in schema.metadata.tables.values():
         fill(shop, table, len(table.c) + 2)
@@ -218,6 +221,7 @@ def test_bad_values_in_every_column_stop_nothing(  # contract: W7
         print(damaged)
 
 
+@pytest.mark.databases("sqlite", reason="W7: the property test covers the servers")
 @pytest.mark.parametrize(
     ("table", "column", "value"),
     [

@@ -33,7 +33,10 @@ def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> Non
         (job if isinstance(job, str) else job.decode(errors="replace"), fingerprint): lease_ms
         for job, fingerprint, lease_ms in conn.execute(select(c.job, c.fingerprint, c.lease_ms).where(*fresh))
     }
-    if not versions.lease_ms.items() <= stored.items():
+    for job, fingerprint in stored.keys() - versions.lease_ms.keys():  # a claim would take jobs that can't run here
+        damaged = (c.set_id == versions.id, c.job == job, c.fingerprint == fingerprint)
+        conn.execute(schema.version_set.delete().where(*damaged))
+    if stored != versions.lease_ms:
         _store(conn, db, versions)
         if db.in_transaction(conn):  # the write may still be rolled back, so check again next time
             return

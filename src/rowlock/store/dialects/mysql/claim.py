@@ -74,7 +74,7 @@ class ClaimHooks(Dialect):
         # Write the row, because row locks are local to a cluster node. A concurrent write then fails at commit.
         conn.exec_driver_sql(
             "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
-            " ON DUPLICATE KEY UPDATE value = MOD(value, 1000000) + 1"
+            " ON DUPLICATE KEY UPDATE value = IF(value = '1', '2', '1')"
         )
 
     @contextmanager
