@@ -56,6 +56,11 @@ def about(span: timedelta) -> str:
     return f"{round(seconds, 1):g} s" if seconds < 10 else f"{seconds:.0f} s"
 
 
+def from_ms(milliseconds: int) -> timedelta:
+    """Return a stored number as a duration of 0 to `MAX_DELAY`. A damaged row could overflow `timedelta`."""
+    return timedelta(milliseconds=max(0, min(milliseconds, whole_ms(MAX_DELAY))))
+
+
 def whole_ms(span: timedelta) -> int:
     """Return a duration in whole milliseconds, rounded up, so that a delay never ends too early."""
     return -(-span // MILLISECOND)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.counts import table_of
@@ -67,7 +68,7 @@ def held_locks(
         parked = sum(_due_by_lock(conn, db, queue, key, now).total() for queue, key in lists.get(row.lock_name, ()))
         if waiting := parked + unparked[row.lock_name]:
             held = now - (db.dialect.from_db(row.claimed_at) or now)
-            found.append(HeldLock(row.id, row.job, held, timedelta(milliseconds=row.timeout_ms), waiting))
+            found.append(HeldLock(row.id, row.job, held, from_ms(row.timeout_ms), waiting))
         if len(found) == MAX_FOUND:
             break
     return found

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_by
 from rowlock.features.batches import sql as batch_store
+from rowlock.model.durations import from_ms
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import audit
 from rowlock.store.admin.records import JobRecord, phase_of
@@ -70,7 +71,7 @@ def job(page: PageContext) -> Response:
         details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         stored=stored,
-        limit=timedelta(milliseconds=record.timeout_ms),
+        limit=from_ms(record.timeout_ms),
         headers=headers(record),
         batches=page.db.run(batch_store.of_record, id),
         actions=actions_for(record.state, is_due=phase is Phase.DUE),
