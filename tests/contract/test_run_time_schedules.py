@@ -263,10 +263,11 @@ async def test_broken_schedules_are_reported_stop_no_other_and_recover(
     scheduler = schedulers.scheduler(shop.db, later)
     assert [await shop.step(10, scheduler), await shop.step(40, scheduler)] == [[10], [50]]
     assert {(row.job, row.queue, row.lock_name) for row in shop.rows()} == {("new", "mail", "user:secret")}
-    assert [name for name, row in schedulers.rows(shop.db).items() if row.next_at] == ["renamed"]
+    assert [name for name, row in schedulers.rows(shop.db).items() if row.next_at] == ["corrupt", "renamed"]
     problems = shop.db.run(inspection.problems, later)
-    assert [each.kind for each in problems] == ["broken_schedule"] * 4
-    assert sum(record.levelname == "ERROR" for record in caplog.records) == 4
+    assert [each.kind for each in problems] == ["broken_schedule"] * 3
+    assert sum(record.levelname == "ERROR" for record in caplog.records) == 3
+    assert shop.db.run(lambda conn, _db: sql.ROW_FORMAT.find_unreadable(conn)) == ["'corrupt'"]  # W7
     assert "secret" not in f"{problems}{caplog.text}"
     assert await shop.step(5, schedulers.scheduler(shop.db, shop.app)) == [55, 55]  # the rollback
     shop.case.advance(600)

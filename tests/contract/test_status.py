@@ -16,6 +16,7 @@ from rowlock.errors import ArgumentError
 from rowlock.store import schema
 from rowlock.store.history import Counters, add
 from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.jobs.wait_lists import wait_list_of
 from rowlock.store.types import JobVersion
 from rowlock.store.workers import write_alive
 from rowlock.worker.process.endpoint.backlog import Backlog
@@ -125,10 +126,9 @@ def test_a_held_lock_and_an_unknown_signature_name_a_job(app: App, table: JobTab
     table.add(1, **CHARGE, lock_name="other", wait_key="limited")
     assert kinds(app) == {}
     table.add(2, **CHARGE, lock_name="ann@example.com", wait_key="limited")
-    table.add(1, **CHARGE, lock_name="ann@example.com", wait_key="list")
-    execute(
-        app, schema.wait_list.insert().values(**CHARGE, lock_name="ann@example.com", wait_key="list", opens_at=ago())
-    )
+    key = wait_list_of(**CHARGE, lock="ann@example.com", limit=None).wait_key
+    table.add(1, **CHARGE, lock_name="ann@example.com", wait_key=key)
+    execute(app, schema.wait_list.insert().values(**CHARGE, lock_name="ann@example.com", wait_key=key, opens_at=ago()))
     [old] = table.add(1, **CHARGE | {"fingerprint": "old"}, run_at=ago(minutes=1))
     problems = app.status().problems
     assert [(each.kind, each.job_id, each.count, each.needs_attention) for each in problems] == [

@@ -378,8 +378,8 @@ MUTANTS: list[Mutant] = [
         (
             Change(
                 f"{FEATURES}/debounce/merge.py",
-                "if all(id in locked for id in ids):",
-                "if ids := [id for id in ids if id in locked]:",
+                "for id in ids] for ids in groups if all(id in locked for id in ids)",
+                "for id in ids if id in locked] for ids in groups",
             ),
         ),
     ),

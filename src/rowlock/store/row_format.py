@@ -15,6 +15,7 @@ from sqlalchemy import Column, Select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.validation import shown
+from rowlock.store.types import as_str
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -66,5 +67,4 @@ class RowFormat(Generic[T]):
         return [self._key_of(row) for row in rows if not self.is_readable(row)]
 
     def _key_of(self, row: Any) -> str:
-        key = getattr(row, self.key.name)
-        return shown(key.decode(errors="replace") if isinstance(key, bytes) else key)
+        return shown(as_str(getattr(row, self.key.name)))

@@ -50,7 +50,7 @@ job = Table(
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
             "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
         },
-        "blobs": ("job", "fingerprint", "payload", "key", "headers"),
+        "blobs": ("job", "fingerprint", "payload", "key", "queue", "headers", "error_class"),
         # Generated columns emulate partial indexes: each is NULL in the rows that the index would exclude.
         "mysql_columns": (
             (

@@ -289,6 +289,11 @@ class IndexHints:
     """
 
 
+def as_str(value: Any) -> Any:
+    """Return a stored value, with bytes decoded. MySQL has binary columns, and SQLite's text columns can hold BLOBs."""
+    return value.decode(errors="replace") if isinstance(value, bytes) else value
+
+
 def one_of(states: Sequence[str]) -> str:
     """Return `= 'state'` or `IN (…)` for these states."""
     if len(states) == 1:

@@ -129,7 +129,7 @@ def _describe(
         if schedule and state in (ScheduleState.OK, ScheduleState.NEW):
             next_at = row.next_at if row and row.backlog else schedule.next(row.cursor_at if row else now)
         arguments = None
-        with suppress(DecodeError):
+        with suppress(DecodeError, RecursionError):
             arguments = own.call().request.payload if own else decode_call(rows[0].request).payload
         return ScheduleInfo(
             name=own.name if own else name,

@@ -103,7 +103,7 @@ def decode_schedule(text: str) -> Schedule | None:
             for each in stored.pop("triggers")
         ]
         return schedule_of(triggers, stored, where="stored schedule")
-    except (ValueError, TypeError, LookupError, AttributeError, DeclarationError):
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, DeclarationError):
         return None
 
 

@@ -27,7 +27,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import announced_since
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import JobVersion
+from rowlock.store.types import JobVersion, as_str
 from rowlock.store.utc_datetime import LATEST
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
@@ -123,7 +123,7 @@ class _Timing(msgspec.Struct):
 
 def _check(row: Any) -> None:
     """Raise an exception if the row is malformed. `Resolver` decides whether this program can run a well-formed one."""
-    if row.id != id_of(_string(row.name)):
+    if row.id != id_of(as_str(row.name)):
         raise ValueError("the id isn't the hash of the name")
     if not all(EARLIEST <= time < LATEST for time in (row.cursor_at, *_times(row.backlog))):
         raise ValueError("a time is out of range")
@@ -144,13 +144,9 @@ def furthest(rows: Iterable[Row]) -> Row:
     return max(rows, key=lambda row: (row.cursor_at, row.last_id or 0))
 
 
-def _string(value: str | bytes) -> str:
-    return value if isinstance(value, str) else value.decode(errors="replace")
-
-
 def _rows(conn: Connection, statement: Select[Any]) -> list[Row]:
     # `_SELECT` takes its columns from the fields of `Row`, so their order can't differ.
-    return [Row(id, _string(name), _string(job), *rest) for id, name, job, *rest in fetch(conn, statement)]
+    return [Row(id, as_str(name), as_str(job), *rest) for id, name, job, *rest in fetch(conn, statement)]
 
 
 def _chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
@@ -204,7 +200,7 @@ def versions(conn: Connection, *, suspended: bool) -> list[tuple[str, JobVersion
     """Group the run-time schedules, or only the suspended ones, by stored problem and job version."""
     statement = select(c.problem, c.job, c.signature).distinct()  # a count would rule out a loose index scan
     rows = fetch(conn, statement.where(c.problem > "") if suspended else statement)
-    return [(row.problem, JobVersion(_string(row.job), row.signature)) for row in rows if row.signature]
+    return [(row.problem, JobVersion(as_str(row.job), row.signature)) for row in rows if row.signature]
 
 
 def _of_version(problem: str, version: JobVersion) -> Select[Any]:

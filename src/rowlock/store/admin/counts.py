@@ -20,6 +20,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
 from rowlock.store.dialects.base import fetch
+from rowlock.store.types import as_str
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ def _pending(conn: Connection, db: SqlContext) -> list[Count]:
     ).columns(column("queue"), column("records"), column("future"), column("retrying"), column("first", Instant))
     return [
         Count(
-            row.queue,
+            as_str(row.queue),
             State.PENDING,
             int(row.records),
             int(row.future),
@@ -107,7 +108,7 @@ def _pending(conn: Connection, db: SqlContext) -> list[Count]:
 
 def _exact(conn: Connection, db: SqlContext, state: State) -> list[Count]:
     rows = fetch(conn, text(f"SELECT queue, COUNT(*) AS n FROM {table_of(db, state)} GROUP BY queue"))
-    return [Count(row.queue, state, int(row.n), 0) for row in rows]
+    return [Count(as_str(row.queue), state, int(row.n), 0) for row in rows]
 
 
 def _few(conn: Connection, db: SqlContext, state: State) -> bool:
@@ -141,7 +142,7 @@ def _sample(conn: Connection, db: SqlContext, state: State) -> tuple[float, Coun
         f"SELECT queue, COUNT(*) AS n FROM ({db.dialect.jobs_in_ranges('queue, state', runs)}) AS sampled"
         f" WHERE {db.dialect.is_still(state)} GROUP BY queue"
     )
-    found = Counter[str]({row.queue: int(row.n) for row in rows})
+    found = Counter[str]({as_str(row.queue): int(row.n) for row in rows})
     return max(size * found.total() / sum(map(len, runs)), EXACT + 1), found
 
 
@@ -153,7 +154,7 @@ def _end(conn: Connection, db: SqlContext, state: State, order: str) -> list[int
 def _of_newest(conn: Connection, db: SqlContext, state: State) -> Counter[str]:
     newest = f"SELECT queue FROM {table_of(db, state)} ORDER BY created_at DESC, id DESC LIMIT {_NEWEST}"
     rows = conn.exec_driver_sql(f"SELECT queue, COUNT(*) AS n FROM ({newest}) AS newest GROUP BY queue")
-    return Counter({row.queue: int(row.n) for row in rows})
+    return Counter({as_str(row.queue): int(row.n) for row in rows})
 
 
 def table_of(db: SqlContext, state: State) -> str:

@@ -14,6 +14,7 @@ from rowlock.store.admin.by_state import by_index
 from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import JobRecord, listed
 from rowlock.store.dialects.base import fetch
+from rowlock.store.types import as_str
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
@@ -58,10 +59,10 @@ def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> lis
     records = {record.id: record for record in listed(conn, db, [row.id for row in found])}
     groups = [
         Failure(
-            row.job,
+            as_str(row.job),
             State(row.state),
             row.error_category,
-            row.error_class,
+            as_str(row.error_class),
             int(row.records),
             row.first,
             row.last,

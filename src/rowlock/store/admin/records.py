@@ -22,6 +22,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.failed_attempts import locations_of
 from rowlock.store.feature import JobSet, feature_named
+from rowlock.store.types import as_str
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
@@ -260,6 +261,6 @@ def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
 
 
 def _record(row: Row[Any], location: str | None) -> JobRecord:
-    values = dict(row._mapping)  # noqa: SLF001 - public despite the underscore
+    values = {name: as_str(value) for name, value in row._asdict().items()}
     values["state"] = State(values["state"])
     return JobRecord(**values, error_location=location)

@@ -178,7 +178,7 @@ class SQLiteDdl(Ddl):
                 f"{definition} CONSTRAINT {name}_is_time CHECK ({name} IS NULL OR {name} GLOB '{self.time_pattern}'"
                 f" AND {name} >= '0001' AND {seconds} IS strftime('%Y-%m-%d %H:%M:%S', {seconds}, '+0 days'))"
             )
-        if name in column.table.info.get("blobs", ()):
+        if name in getattr(column.table, "info", {}).get("blobs", ()):  # a migration's column has no table
             return definition
         return f"{definition} CHECK (typeof(\"{name}\") IN ('{self._type(column)}', 'null'))"
 

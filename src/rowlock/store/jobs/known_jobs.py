@@ -182,4 +182,4 @@ def _not_known(conn: Connection, db: SqlContext, known: Collection[JobVersion]) 
 
 
 def _key(version: JobVersion) -> str:
-    return hashlib.sha256(f"{version.job}\0{version.fingerprint}".encode()).hexdigest()  # on SQLite, they can be bytes
+    return hashlib.sha256(f"{version.job}\0{version.fingerprint}".encode()).hexdigest()

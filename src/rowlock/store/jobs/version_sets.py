@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
-from rowlock.store.types import VersionSet
+from rowlock.store.types import VersionSet, as_str
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -30,7 +30,7 @@ def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> Non
     # The host's clock is exact enough for an age in days.
     fresh = (c.set_id == versions.id, c.stored_at > host_now - REFRESH_AFTER)
     stored = {
-        (job if isinstance(job, str) else job.decode(errors="replace"), fingerprint): lease_ms
+        (as_str(job), fingerprint): lease_ms
         for job, fingerprint, lease_ms in conn.execute(select(c.job, c.fingerprint, c.lease_ms).where(*fresh))
     }
     for job, fingerprint in stored.keys() - versions.lease_ms.keys():  # a claim would take jobs that can't run here
