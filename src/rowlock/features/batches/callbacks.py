@@ -91,7 +91,7 @@ def _decode(row: Any) -> EnqueueCallback:
 
 
 _c = schema.batch.c
-ROW_FORMAT = RowFormat(_c.id, _decode, select(_c.id, _c.request).where(_c.ended_at.is_(None)).order_by(_c.id))
+ROW_FORMAT = RowFormat(_c.id, _decode, select(schema.batch).where(_c.ended_at.is_(None)).order_by(_c.id))
 
 
 def _request(callback: _Callback, ended: BatchEnded) -> EnqueueRequest:

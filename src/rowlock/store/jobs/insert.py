@@ -10,7 +10,7 @@ import secrets
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
@@ -21,6 +21,7 @@ from rowlock.model.enqueue_options import EARLIEST, Enqueued, EnqueueRequest
 from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX
 from rowlock.model.settlement import State
 from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
+from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.types import KeyedJob, Row
@@ -32,6 +33,7 @@ CHUNK = 1_000
 """Max rows in one INSERT."""
 CHUNK_CHARACTERS = 1 << 20
 """Max characters of payload in one INSERT of several rows: servers bound the length of a statement."""
+_FINGERPRINT_LENGTH = cast("Any", schema.job.c.fingerprint.type).length
 
 
 class JobPolicy(Protocol):
@@ -56,7 +58,11 @@ def check_stored(job: JobPolicy, request: EnqueueRequest) -> None:
     """Raise an exception if a call that was read from a table has a value that the insert could refuse."""
     for name in (job.name, job.names[0], *job.names):
         check_text(name, what="a name", high=NAME_BYTES)
-    for text, high in ((request.fingerprint, 64), (request.queue, QUEUE_BYTES), (request.key, KEY_BYTES)):
+    for text, high in (
+        (request.fingerprint, _FINGERPRINT_LENGTH),
+        (request.queue, QUEUE_BYTES),
+        (request.key, KEY_BYTES),
+    ):
         if text is not None:
             check_text(text, what="an option", high=high)
     if any("\0" in text for text in (request.payload, request.headers, request.lock, request.limit) if text):
