@@ -10,7 +10,7 @@ from sqlalchemy.engine import URL
 
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable, LoginRefused
-from rowlock.worker.process.startup import prepare
+from rowlock.worker.process.startup import planned, prepare
 from support.databases import Database
 from support.urls import plain
 
@@ -33,7 +33,7 @@ async def test_each_driver_distinguishes_a_refused_login_from_an_outage(
         with pytest.raises(LoginRefused) as on_loop:
             await app.amigrate()
         with pytest.raises(LoginRefused):
-            await prepare(app, wait=True)
+            await prepare(app, planned(app), wait=True)
     finally:
         await app.aclose()
     for refused in (sync, on_loop):

@@ -28,7 +28,7 @@ SAYS = {
     "articles/articles": ["published 'Now'", "published 'Later'", "All articles are published."],
     "digests": ["The digest of ", "Finished jobs are kept for 7 days."],
     "mailer": ["To ann@example.org: Welcome", "To bob@example.org: Welcome", "All letters are sent."],
-    "outbox": [" once more, known already", "delivery of job 2: receipt for shop-2"],
+    "outbox": [" once more, known already", "delivery of job "],
     "reports": ["Sales: page 5 of 5 (attempt 1)", "All reports are ready."],
     "transcoding": ["account-1: Cat 1 is done", "account-2: Cat 2 is done", "All videos can be watched."],
 }
@@ -53,7 +53,7 @@ def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> N
         {} if dialect == "sqlite" else {"DATABASE_URL": database.sync_url.render_as_string(hide_password=False)}
     )
     ended: dict[str, tuple[str, str, int]] = {}
-    for name in PROGRAMS:  # one after the other: each gives up if the machine keeps it waiting for 4 s
+    for name in PROGRAMS:  # one after the other, because they share the database
         process = start(name, tmp_path, **on_a_server)
         ended[name] = (*process.communicate(timeout=60), process.returncode)
     if dialect == "sqlite":
@@ -65,6 +65,7 @@ def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> N
         for words in SAYS[name]:  # two threads may print into one line
             assert words in output, output + errors
     assert re.search(r"The first request is job (\d+), and the second is job \1\.", ended["digests"][0])
+    assert len(re.findall(r"delivery of job (\d+): receipt for shop-\1", ended["outbox"][0])) == 2
     for account in (1, 2):  # one at a time: each is done before the next one begins
         steps = re.findall(rf"account-{account}: .+? (begins|is done)", ended["transcoding"][0])
         assert steps == ["begins", "is done"] * 3
