@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from rowlock import App, Dead, JobGroup, Retry, Snooze
+from rowlock import App, Dead, Enqueued, JobGroup, Retry, Snooze, State
 from rowlock.errors import EnqueueValueError
 from rowlock.features.debounce import sql
 from rowlock.store import schema
@@ -249,6 +249,38 @@ def test_the_last_commit_wins(
     assert index.runs == ["commits last"]
 
 
+@on_servers
+@pytest.mark.parametrize("first", ["commits", "rolls back", "has many keys", "isn't debounced"])
+def test_a_call_does_not_wait_for_the_transaction_that_creates_its_job(
+    t: TestApp, index: Indexer, engine: sa.Engine, first: str
+) -> None:
+    # contract: E10
+    with engine.connect() as slow:
+        if first == "has many keys":
+            index.job.enqueue_many([index.job.using(slow, key=n, delay="1d").prepare(n) for n in range(100)])
+        index.enqueue("slow", slow, debounce=None if first == "isn't debounced" else 5)
+        assert index.commit(1) == index.enqueue(2) == Enqueued(0, False, State.PENDING)
+        with engine.begin() as conn:
+            calls = [index.job.using(key=key, debounce=5).prepare(key) for key in ("doc", "other")]
+            assert [each.created for each in t.app.enqueue_many(calls, connection=conn)] == [False, True]
+        assert drain_after(t, 5) == 1
+        slow.rollback() if first == "rolls back" else slow.commit()
+    t.drain()
+    assert index.runs == ["other", "slow" if first in {"commits", "has many keys"} else "doc"]
+
+
+@on_servers
+def test_a_job_that_is_newer_than_the_snapshot_fails_no_call(t: TestApp, index: Indexer, engine: sa.Engine) -> None:
+    # contract: E10
+    with engine.connect().execution_options(isolation_level="REPEATABLE READ") as conn:
+        conn.execute(sa.select(schema.job.c.id)).all()
+        index.commit(1)
+        assert not index.enqueue(2, conn).created
+        conn.commit()
+    drain_after(t, 5)
+    assert index.runs == [2]
+
+
 @pytest.mark.databases("postgresql", reason="search_path")
 def test_a_caller_can_switch_its_schema_before_the_commit(t: TestApp, index: Indexer, engine: sa.Engine) -> None:
     # contract: E10
@@ -270,7 +302,7 @@ def test_a_successor_outlives_an_uncommitted_job_of_its_key(t: TestApp, index: I
     with engine.connect() as conn:
         assert index.enqueue("rolled back", conn).created
         db = t.databases["default"]
-        assert db.run(db.dialect.enqueue.is_key_busy, "reindex", "doc")
+        assert db.run(db.dialect.enqueue.busy_keys, "reindex", ["doc"])
         assert drain_after(t, 5) == 1
     t.drain()
     assert index.runs == [1, "other", 2]

@@ -29,12 +29,15 @@ from rowlock.model.validation import (
 
 # An earlier `run_at` is clamped to this time, because MySQL can't store years before 1000. Any past time means now.
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
+NO_ID = 0
+"""The `Enqueued.id` of a debounced call that can't see its key's job. No job has this id."""
 
 
 class Enqueued(msgspec.Struct, frozen=True, gc=False):
     """The result of an enqueue: the job's id, whether this call created it, and its state.
 
-    If a job with the same key already exists, `created` is False, and `id` and `state` are that job's.
+    If a job with the same key already exists, `created` is False, and `id` and `state` are that job's. A debounced
+    call doesn't wait for another transaction that is creating this job. Its `id` is then 0.
     """
 
     id: int

@@ -232,7 +232,8 @@ class ConfiguredJob(Generic[P]):
             WrongDatabase: The connection leads to another database than the job's.
             NotIncluded: No application has included the job's group.
             NotMigrated: Rowlock's tables are missing.
-            EnqueueBusy: An uncommitted enqueue of the same key outlasted `job.enqueue_wait_ms`.
+            EnqueueBusy: An uncommitted enqueue of the same key outlasted `job.enqueue_wait_ms`. A debounced call
+                doesn't wait for it.
             TransactionConflict: The database ended the caller's transaction.
         """
         app = self._app()

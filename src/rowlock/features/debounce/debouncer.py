@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
+from rowlock.errors import EnqueueBusy
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
 from rowlock.store.db import SqlContext, database_now
@@ -83,6 +84,8 @@ def _merge(conn: Connection, db: SqlContext, key_hashes: Collection[str], *, pro
     try:
         with db.transaction(conn):
             return Merge(conn, db, database_now(conn, db), release=True, promote=promote).run(key_hashes)
+    except EnqueueBusy:
+        return None
     except DBAPIError as error:
         errors = db.dialect.errors
         if not (errors.is_lock_timeout(error) or errors.is_conflict(error)) or db.in_transaction(conn):

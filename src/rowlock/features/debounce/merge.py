@@ -128,7 +128,7 @@ class Merge:
         conn, db, call = self._conn, self._db, burst.call
         if not self._promote:
             self.promotable.add(sql.key_hash(call.key))
-        elif not db.dialect.enqueue.is_key_busy(conn, db, call.name, call.key):
+        else:
             insertion = Insertion(db, call, [call.request])
             insertion.write_alone(conn)
             if (enqueued := insertion.results()[0]).created:

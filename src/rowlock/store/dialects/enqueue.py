@@ -71,9 +71,12 @@ class EnqueueHooks(ABC):
         """Like `find_active`, but return None instead of waiting for an uncommitted enqueue of one of the keys."""
         return self.find_active(conn, jobs, keys)
 
-    def is_key_busy(self, conn: Connection, db: DialectContext, job: str, key: str) -> bool:
-        """Return whether inserting this key would wait for a lock. Call it in the insert's transaction."""
-        return self.find_active_nowait(conn, [job], [key]) is None
+    def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
+        """Return the keys whose INSERT would wait for another transaction, or fail because of one. This never waits.
+
+        Call it inside `lock_keys`, on the connection that looks up keys. The other keys then stay free.
+        """
+        return set()
 
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         """Return the active jobs that the caller's transaction sees, including its own. This never blocks."""

@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, RowlockError
 from rowlock.model.durations import MAX_DELAY, whole_ms
-from rowlock.model.enqueue_options import EARLIEST, Enqueued, EnqueueRequest
+from rowlock.model.enqueue_options import EARLIEST, NO_ID, Enqueued, EnqueueRequest
 from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX
 from rowlock.model.settlement import State
 from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
@@ -117,7 +117,7 @@ class Insertion:
             row.nonce: each for row, each in zip(self._rows, requests, strict=True) if each.expires is not None
         }
         self._begin()
-        self._debounced = {each.key for each in requests if each.debounce_ms} if job.dedupe_ms else set[str | None]()
+        self._debounced = {each.key for each in requests if each.debounce_ms}
         self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether `dedupe_for` applies, so that recently succeeded jobs also count as duplicates."""
 
@@ -143,7 +143,8 @@ class Insertion:
     def write_alone(self, conn: Connection) -> None:
         """Write on Rowlock's own connection. Can be called again after a conflict."""
         needs_timeout = self.has_keys and self._db.dialect.enqueue.lock_timeout_needs_transaction
-        if len(self._rows) == 1 and not (self.windowed or needs_timeout):  # one statement is atomic without BEGIN
+        # One statement is atomic without BEGIN.
+        if len(self._rows) == 1 and not (self.windowed or needs_timeout or self._debounced):
             self._write(conn)
             return
         self._begin()
@@ -152,6 +153,8 @@ class Insertion:
             if not self._keyed and not self._plain:
                 return
         with self._db.transaction(conn):
+            if self._debounced:
+                self._write_debounced(conn)
             self._write(conn, looked=self.windowed)
 
     def join(self, conn: Connection) -> bool:
@@ -159,8 +162,9 @@ class Insertion:
         blind = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
         if self._keyed:
             self._find_duplicates(conn)
-            if self._keyed:
-                self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, sorted(self._keyed))
+            if ordinary := sorted(self._keyed.keys() - self._debounced):
+                self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, ordinary)
+            self._skip_busy_debounced(conn)
         self._write(conn)
         return blind
 
@@ -185,6 +189,8 @@ class Insertion:
                         self._insert_keyed(conn, own)
                 except DBAPIError as error:
                     return error
+                if active is None:
+                    self._skip_busy_debounced(own)
             if active is None and len(self._keyed) == len(missing):
                 self._record_committed_duplicates(
                     conn, dialect.enqueue.find_active_waiting(own, self._db, names, missing)
@@ -221,6 +227,12 @@ class Insertion:
         own = freed(conn, self._db, [job.id for job in active])
         self._record_duplicates([job for job in active if job.id not in own])
 
+    def _skip_busy_debounced(self, conn: Connection) -> None:
+        """Insert no job for a debounced key that another transaction holds. A worker merges the stored call later."""
+        if keys := sorted(key for key in self._keyed if key in self._debounced):
+            busy = self._db.dialect.enqueue.busy_keys(conn, self._db, self._job.name, keys)
+            self._record_duplicates([KeyedJob(key, NO_ID, State.PENDING) for key in busy])
+
     def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[KeyedJob]:
         """Return the succeeded jobs with these keys within the `dedupe_for` window. Debounced keys are exempt."""
         keys = [key for key in keys if key not in self._debounced]
@@ -240,6 +252,14 @@ class Insertion:
             self._raise_after_deadline()
         self._insert(conn, self._plain)
         self._plain = []
+
+    def _write_debounced(self, conn: Connection) -> None:
+        """Find or insert the keys in Rowlock's own transaction. Debounced keys wait for no other transaction."""
+        self._find_duplicates(conn)
+        if self._keyed:
+            with self._db.dialect.enqueue.lock_keys(conn, self._db, self._job.name, sorted(self._keyed)):
+                self._skip_busy_debounced(conn)
+                self._insert_keyed(conn, conn)
 
     def _insert(self, conn: Connection, rows: Sequence[Row]) -> None:
         if rows and self._expiring:

@@ -153,6 +153,11 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 return None
         return found
 
+    def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
+        if self.find_active_nowait(conn, [job], keys) is not None:
+            return set()
+        return {key for key in keys if self.find_active_nowait(conn, [job], [key]) is None}
+
     def _enqueued_elsewhere(self, conn: Connection, active: Sequence[bytes]) -> bool:
         marks = ",".join(["%s"] * len(active))
         try:

@@ -12,6 +12,7 @@ from rowlock.store.dialects.base import DialectPart, fetch
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.catalog import installation_id
+from rowlock.store.dialects.postgresql.key_locks import KeyLocks
 from rowlock.store.dialects.postgresql.notifications import channel_of
 from rowlock.store.types import (
     Found,
@@ -78,12 +79,12 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     def reads_snapshot(self, conn: Connection) -> bool:
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
 
-    def is_key_busy(self, conn: Connection, db: DialectContext, job: str, key: str) -> bool:
-        return not sql.try_reserve_key(conn, job, key, installation_id(self.dialect, db))
+    def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
+        return KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve_free()
 
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:
         if not db.in_transaction(conn):  # Rowlock's own transactions can rely on their lock timeout
-            sql.reserve_keys(conn, job, keys, db.wait_ms, installation_id(self.dialect, db))
+            KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve(db.wait_ms)
 
     def tables_id(self, conn: Connection, db: DialectContext) -> object:
         return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()

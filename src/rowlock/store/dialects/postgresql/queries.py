@@ -2,31 +2,18 @@
 
 from __future__ import annotations
 
-import hashlib
-import random
 import re
-import struct
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import text
-from sqlalchemy.engine import Connection
-from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy
 from rowlock.store.dialects.claim_queries import LEASE_MS, NOT_PAUSED, pending, runnable
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Records, Row, error_number
+from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Records, Row
 
 _TYPES = {"instant": "timestamptz"}
-MAX_RESERVED = 1_000
-"""Max keys that one call reserves with advisory locks.
-
-Larger calls rely on the unique index, because the server's shared lock table holds only a few thousand locks.
-"""
-OUT_OF_MEMORY = "53200"
 Ending = Callable[[str, str], str]
 """A function that builds the last part of a claim statement. The default is `_start`."""
 
@@ -181,7 +168,7 @@ RETURNING t.id"""
 _INSERT = """
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, token, created_at, expires_at{more})"""
-_CONFLICT = """
+ON_KEY_CONFLICT = """
     ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING"""
 _RETURNING = "\nRETURNING token, id"
 
@@ -215,7 +202,7 @@ def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool) -> 
 VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
         CAST(:nonce AS text), {now},
-        {value["expires_at"]}{values}){_CONFLICT if "key" in given else ""}{_RETURNING}"""
+        {value["expires_at"]}{values}){ON_KEY_CONFLICT if "key" in given else ""}{_RETURNING}"""
 
 
 @lru_cache(maxsize=64)
@@ -230,7 +217,7 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
        CAST(:max_attempts AS integer), CAST(:timeout_ms AS integer), {value["headers"]}, r.nonce, {now},
         {value["expires_at"]}{values}
   FROM unnest({arrays}) WITH ORDINALITY AS r({", ".join(varying)}, n)
- ORDER BY r.n{_CONFLICT}{_RETURNING}"""
+ ORDER BY r.n{ON_KEY_CONFLICT}{_RETURNING}"""
 
 
 AND_NOTIFY = """,
@@ -285,62 +272,6 @@ SELECT found.key, found.id, found.state
     WHERE t.job = j.job AND t.key = k.key AND t.state = 'succeeded' AND t.key IS NOT NULL
     ORDER BY t.created_at DESC LIMIT 1) found
  WHERE found.created_at > {now} - CAST(:window_ms AS bigint) * interval '1 millisecond'"""
-
-
-def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int, installation: str) -> None:
-    """Take a transaction-scoped advisory lock on each key, and poll until `wait_ms` are over.
-
-    A lock timeout inside the INSERT would abort the caller's transaction. A failed try releases its locks with a
-    savepoint, so two batches can't deadlock. In autocommit mode the locks last for one statement, which is enough to
-    detect another holder.
-    """
-    if len(keys) > MAX_RESERVED:
-        return
-    hashes = sorted(_hash(job, key) for key in keys)
-    autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))
-    deadline = time.monotonic() + wait_ms / 1000
-    while not _reserved(conn, hashes, installation, savepoint=len(hashes) > 1 and not autocommit):
-        if time.monotonic() >= deadline:
-            raise EnqueueBusy(
-                f"job {job!r}: another transaction has enqueued the same key and did not end within {wait_ms} ms ("
-                f"job.enqueue_wait_ms); nothing was written, try again, or end that transaction sooner"
-            )
-        # Sleep on the server, so that the event loop isn't blocked.
-        conn.execute(_PAUSE, {"seconds": 0.01 + random.random() * 0.03})  # noqa: S311 - jitter
-
-
-def try_reserve_key(conn: Connection, job: str, key: str, installation: str) -> bool:
-    """Take the lock of `reserve_keys` without waiting. Return whether it was free."""
-    return _reserved(conn, [_hash(job, key)], installation, savepoint=False)
-
-
-def _reserved(conn: Connection, hashes: Sequence[int], installation: str, *, savepoint: bool) -> bool:
-    try_locks = text(
-        "SELECT 1 FROM unnest(CAST(:hashes AS bigint[])) AS k(hash)"
-        f" WHERE NOT pg_try_advisory_xact_lock(k.hash # (SELECT {installation})) LIMIT 1"
-    )
-    if not savepoint:
-        return conn.execute(try_locks, {"hashes": hashes}).first() is None
-    conn.exec_driver_sql("SAVEPOINT rowlock_keys")
-    try:
-        busy = conn.execute(try_locks, {"hashes": hashes}).first() is not None
-        full = False
-    except DBAPIError as error:
-        busy = full = error_number(error) == OUT_OF_MEMORY
-        if not full:
-            raise
-    if busy:
-        conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_keys")
-    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_keys")
-    return full or not busy  # if the lock table is full, rely on the unique index
-
-
-_PAUSE = text("SELECT pg_sleep(CAST(:seconds AS double precision))")
-
-
-def _hash(job: str, key: str) -> int:
-    digest = hashlib.sha256(b"rowlock enqueue\0" + job.encode() + b"\0" + key.encode()).digest()
-    return struct.unpack(">q", digest[:8])[0]
 
 
 @lru_cache(maxsize=512)

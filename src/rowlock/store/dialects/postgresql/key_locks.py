@@ -1,0 +1,150 @@
+"""Find out whether another transaction is enqueueing a key, without letting an INSERT wait for it.
+
+A lock timeout inside the INSERT would abort the caller's transaction. So a transaction announces its keys with advisory
+locks. All databases of a server share one lock table of a few thousand entries, so only its first keys get a lock each.
+After those it holds a shared *bulk lock*. An enqueue that finds another transaction's bulk lock tries its INSERT first,
+in a savepoint that it always rolls back.
+"""
+
+from __future__ import annotations
+
+import random
+import struct
+import time
+from collections.abc import Sequence
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.errors import EnqueueBusy
+from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.dialects.postgresql.queries import ON_KEY_CONFLICT, cached_text
+from rowlock.store.types import error_number
+
+MAX_KEY_LOCKS = 32
+"""Max keys that one transaction locks. By default, the server plans for 64 locks of all kinds per transaction."""
+BULK_LOCKS = 16
+"""The number of bulk locks. A job's name picks one, so that a large transaction rarely affects other jobs."""
+TRIAL_MS = 100
+"""The lock timeout of a waiting enqueue's trial INSERT. It is too short for the server to look for deadlocks."""
+
+_LOCK_TIMEOUT, _SERIALIZATION_FAILURE, _NO_TRANSACTION, _OUT_OF_MEMORY = "55P03", "40001", "25P01", "53200"
+
+
+def _is_free(lock: str) -> str:
+    """Return the condition that no other session holds this advisory lock. It keeps no lock."""
+    return f"CASE WHEN pg_try_advisory_lock({lock}) THEN pg_advisory_unlock({lock}) ELSE false END"
+
+
+# The count is a transaction-local setting, because it must end and roll back exactly when the locks do.
+_LOCK = f"""
+WITH own AS MATERIALIZED (
+  SELECT {{installation}} AS installation, cardinality(CAST(:hashes AS bigint[]))
+         + coalesce(CAST(nullif(current_setting('rowlock.keys', true), '') AS integer), 0) AS keys),
+busy AS MATERIALIZED (
+  SELECT k.hash FROM own, unnest(CAST(:hashes AS bigint[])) AS k(hash)
+   WHERE NOT CASE WHEN keys <= {MAX_KEY_LOCKS} THEN pg_try_advisory_xact_lock(k.hash # installation)
+                  ELSE {_is_free("k.hash # installation")} END)
+SELECT ARRAY(SELECT hash FROM busy) AS busy,
+       CASE WHEN keys > {MAX_KEY_LOCKS}
+            THEN pg_advisory_xact_lock_shared(CAST(:bulk AS bigint) # installation) IS NULL END AS announced,
+       NOT {_is_free("CAST(:bulk AS bigint) # installation")} AS meets_bulk,
+       current_setting('transaction_isolation') IN ('repeatable read', 'serializable') AS reads_snapshot,
+       set_config('rowlock.keys', CAST(keys - (SELECT count(*) FROM busy) AS text), true) AS counted
+  FROM own"""
+
+_TRIAL = f"""
+INSERT INTO rowlock_job (job, fingerprint, payload, key, max_attempts, timeout_ms)
+SELECT CAST(:job AS text), '', '', k.key, 1, 1 FROM unnest(CAST(:keys AS text[])) AS k(key){ON_KEY_CONFLICT}"""
+
+
+class KeyLocks:
+    """The keys of one job that a transaction is about to insert. `installation` is SQL that identifies the tables."""
+
+    def __init__(self, conn: Connection, job: str, keys: Sequence[str], installation: str) -> None:
+        self._conn, self._job, self._keys = conn, job, sorted(keys)
+        self._statement = cached_text(_LOCK.format(installation=installation))
+        self._autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))
+
+    def reserve(self, wait_ms: int) -> None:
+        """Reserve all keys, and poll for at most `wait_ms`. Raises `EnqueueBusy`.
+
+        In autocommit mode the locks last for one statement, which is enough to detect another holder.
+        """
+        deadline = time.monotonic() + wait_ms / 1000
+        while not self._reserve_all():
+            if time.monotonic() >= deadline:
+                raise EnqueueBusy(
+                    f"job {self._job!r}: another transaction has enqueued the same key and did not end within "
+                    f"{wait_ms} ms (job.enqueue_wait_ms); nothing was written, try again, or end that transaction "
+                    f"sooner"
+                )
+            # Sleep on the server, so that the event loop isn't blocked.
+            pause = cached_text("SELECT pg_sleep(CAST(:seconds AS double precision))")
+            self._conn.execute(pause, {"seconds": 0.01 + random.random() * 0.03})  # noqa: S311 - jitter
+
+    def reserve_free(self) -> set[str]:
+        """Reserve the keys that can be inserted at once. Return the others."""
+        busy, meets_bulk, reads_snapshot = self._lock()
+        rest = [key for key in self._keys if key not in busy]
+        # Under a snapshot, a job that was committed since would fail the INSERT, and with it the transaction.
+        if rest and (meets_bulk or reads_snapshot) and self._try_insert(rest, 1):
+            busy.update(key for key in rest if len(rest) == 1 or self._try_insert([key], 1))
+        return busy
+
+    def _reserve_all(self) -> bool:
+        if len(self._keys) == 1 or self._autocommit:
+            return self._are_free()
+        # A failed try releases its locks, so that two batches can't hold each other up.
+        self._conn.exec_driver_sql("SAVEPOINT rowlock_keys")
+        try:
+            free = keeps_locks = self._are_free()
+        except DBAPIError as error:
+            if error_number(error) != _OUT_OF_MEMORY:
+                raise
+            free, keeps_locks = True, False  # others have filled the lock table, so rely on the unique index
+        if not keeps_locks:
+            self._conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_keys")
+        self._conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_keys")
+        return free
+
+    def _are_free(self) -> bool:
+        busy, meets_bulk, _ = self._lock()
+        return not busy and not (meets_bulk and self._try_insert(self._keys, TRIAL_MS) == _LOCK_TIMEOUT)
+
+    def _lock(self) -> tuple[set[str], bool, bool]:
+        """Take the locks. Return the keys that others have locked, and the columns `meets_bulk`, `reads_snapshot`."""
+        keys = {_hash(self._job, key): key for key in self._keys}
+        bulk = _hash(str(_hash(self._job) % BULK_LOCKS))
+        [row] = fetch(self._conn, self._statement, {"hashes": sorted(keys), "bulk": bulk})
+        return {keys[each] for each in row.busy}, row.meets_bulk, row.reads_snapshot
+
+    def _try_insert(self, keys: Sequence[str], timeout_ms: int) -> int | str | None:
+        """Insert these keys, and roll that back. Return the SQLSTATE if another transaction was in the way."""
+        conn, undo, refusal = self._conn, self._begin_trial(), None
+        conn.exec_driver_sql(f"SELECT set_config('lock_timeout', '{timeout_ms}', true)")
+        try:
+            conn.execute(cached_text(_TRIAL), {"job": self._job, "keys": list(keys)})
+        except DBAPIError as error:
+            if (refusal := error_number(error)) not in (_LOCK_TIMEOUT, _SERIALIZATION_FAILURE):
+                raise
+        finally:
+            for statement in () if conn.invalidated else undo:
+                conn.exec_driver_sql(statement)
+        return refusal
+
+    def _begin_trial(self) -> Sequence[str]:
+        """Begin a savepoint, or else a transaction. Return the statements that undo it."""
+        try:
+            # Try this also in autocommit mode, because the caller may have sent BEGIN itself.
+            self._conn.exec_driver_sql("SAVEPOINT rowlock_trial")
+        except DBAPIError as error:
+            if error_number(error) != _NO_TRANSACTION:
+                raise
+            self._conn.exec_driver_sql("BEGIN")
+            return ["ROLLBACK"]
+        return ["ROLLBACK TO SAVEPOINT rowlock_trial", "RELEASE SAVEPOINT rowlock_trial"]
+
+
+def _hash(*parts: str) -> int:
+    return struct.unpack(">q", digest("rowlock enqueue", *parts)[:8])[0]
