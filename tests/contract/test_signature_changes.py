@@ -57,7 +57,7 @@ COMPATIBLE = [
     ("a: Two", "a: Three", {"a": NAMES["Two"].b}, {"a": "b"}, {"a": NAMES["Three"].c}, False),
     ("a: int", "a: int | None", {"a": 1}, {"a": 1}, {"a": None}, False),
     ("a: int", "a: int | str", {"a": 1}, {"a": 1}, {"a": "x"}, False),
-    ("a: int", "a: int = 3", {"a": 1}, {"a": 1}, {"a": 2}, False),
+    ("a: int", "a: int = 3", {"a": 1}, {"a": 1}, {"a": 2}, True),
     ("a", "a: list[int]", {"a": [1]}, {"a": [1]}, {"a": [2]}, True),
     ("a: int, b: int", "b: int, *, a: int", {"a": 1, "b": 2}, {"a": 1, "b": 2}, {"a": 3, "b": 4}, True),
 ]
@@ -95,7 +95,7 @@ def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> N
     # contract: J9 J10 S7
     before = ["a: Id[A]", "a: int", "a: int", "a: int, b=1", "a"]
     old = Version(make_app, *before)
-    new = Version(make_app, "a: Id[B]", "b: int = 0", "a: int, b: int", "a: int", "a: str", unknown_ms=0)
+    new = Version(make_app, "a: Id[B]", "b: int = 0", "a: int, b: int", "b=1", "a: str", unknown_ms=0)
     made = [job.enqueue(7) for job in old.jobs]
     with new.app.worker_thread():
         new.wait(made, State.BLOCKED)
@@ -106,6 +106,45 @@ def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> N
     with fixed.app.worker_thread():
         fixed.wait(made)
     assert [fixed.got[each.id]["a"] for each in made] == [7] * len(made)
+
+
+# The parameters of the producer and of the worker, a call that fits, what the worker gets, and a call that doesn't fit.
+CALLS = [
+    ("a, b=1, c=2", "a, c=0", {"a": 1, "c": 3}, {"a": 1, "c": 3}, {"a": 1, "b": 1}),
+    ("a, b: Id[A] = 0", "a, b: Id[B] = 5", {"a": 1}, {"a": 1, "b": 5}, {"a": 1, "b": 2}),
+    ("a=1", "a", {"a": 2}, {"a": 2}, {}),
+    ("a, *rest, **more", "a", {"a": 1}, {"a": 1}, {"a": 1, "b": 2}),
+    ("a: int, b: str = ''", "**more: int", {"a": 1}, {"more": {"a": 1}}, {"a": 1, "b": "x"}),
+    ("a: Id[A] = 0, b: Id[B] = 0", "**more: Id[A]", {"a": 1}, {"more": {"a": 1}}, {"b": 1}),
+    ("a: dict = {}, b: bytes = b'', **old", "**new", {"a": {}, "c": 2}, {"new": {"a": {}, "c": 2}}, {"b": b"x"}),
+]
+
+
+def test_a_worker_runs_the_calls_that_fit_and_leaves_the_others(make_app: Any) -> None:
+    # contract: J10 S7
+    producers, workers, fitting, received, others = zip(*CALLS, strict=True)
+    producer, worker = Version(make_app, *producers), Version(make_app, *workers)
+    left, made = (
+        [job.enqueue(**each) for job, each in zip(producer.jobs, calls, strict=True)] for calls in (others, fitting)
+    )
+    with worker.app.worker_thread():
+        worker.wait(made)
+    assert worker.got == {each.id: arguments for each, arguments in zip(made, received, strict=True)}
+    assert {(job.state, job.attempt) for job in (worker.app.jobs.get(each.id) for each in left)} == {("pending", 0)}
+    assert all(worker.app.jobs.explain(each.id).reason == "no_program" for each in left)
+    with producer.app.worker_thread():
+        producer.wait(left)
+
+
+def test_only_the_calls_that_do_not_fit_are_blocked(make_app: Any) -> None:
+    # contract: J10 S7
+    [job], worker = Version(make_app, "a, *rest, b=1").jobs, Version(make_app, "a, **more", unknown_ms=0)
+    good, bad = [job.enqueue(1), job.using(lock="x").enqueue(1, b=2)], [job.enqueue(1, 2)]
+    with worker.app.worker_thread():
+        worker.wait(good)
+        worker.wait(bad, State.BLOCKED)
+    assert worker.app.jobs.release().count == 0
+    assert Version(make_app, "a, *rest").app.jobs.release().count == 1
 
 
 def test_a_keyword_finds_its_new_parameter(make_app: Any) -> None:

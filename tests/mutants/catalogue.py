@@ -228,7 +228,7 @@ MUTANTS: list[Mutant] = [
         "claim: jobs of another version are taken",
         EVERY,
         ("tests/contract/test_blocked.py",),
-        (Change(SHARED, " AND v.fingerprint = t.fingerprint", ""),),
+        (Change(SHARED, "AND v.fingerprint IN (t.fingerprint, substr(t.fingerprint, 1, {DIGITS}))", ""),),
     ),
     Mutant(
         "limits: reservations of other queues are ignored",

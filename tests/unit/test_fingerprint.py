@@ -280,7 +280,7 @@ def parameters_of(tp: Any) -> Parameters:
 
 
 def fits(old: Any, new: Any) -> bool:
-    return parameters_of(new).can_read(json.loads(parameters_of(old).schema))
+    return parameters_of(new).can_read(json.loads(parameters_of(old).schema), {})
 
 
 def test_only_fields_with_defaults_may_be_added() -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import json
 from collections.abc import Mapping, Sequence
 from inspect import Parameter
-from typing import Any
+from typing import Any, cast
 
 from rowlock.django.compat import normalize_json
+from rowlock.model.payload.parameters import WRAPPER_KWARGS
 
 
 def to_json_value(value: Any) -> Any:
@@ -23,7 +25,7 @@ def parameters_of(task: Any) -> list[Parameter]:
     if not hasattr(task.func, "__wrapped__"):
         return parameters
     # A decorator may pass or consume arguments, so any call has to be accepted.
-    variadic = {Parameter.VAR_POSITIONAL: "_args", Parameter.VAR_KEYWORD: "_kwargs"}
+    variadic = {Parameter.VAR_POSITIONAL: "_args", Parameter.VAR_KEYWORD: WRAPPER_KWARGS}
     parameters = [
         each.replace(default=None) if each.default is Parameter.empty and each.kind not in variadic else each
         for each in parameters
@@ -31,6 +33,28 @@ def parameters_of(task: Any) -> list[Parameter]:
     kinds = {each.kind for each in parameters}
     parameters += [Parameter(name, kind) for kind, name in variadic.items() if kind not in kinds]
     return sorted(parameters, key=lambda each: each.kind)
+
+
+def without_annotations(accepts: Any) -> Any:
+    """Return the option `accepts` with untyped parameters, like those of the tasks that its functions stand for."""
+
+    def untyped(function: Any) -> Any:
+        @functools.wraps(function)
+        def upgrade(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **kwargs)
+
+        parameters = inspect.signature(function).parameters.values()
+        signature = inspect.Signature([each.replace(annotation=Parameter.empty) for each in parameters])
+        vars(upgrade)["__signature__"] = signature
+        return upgrade
+
+    if not isinstance(accepts, list | tuple):
+        return accepts  # the job's own validation refuses it
+    entries = cast("Sequence[Any]", accepts)
+    return [
+        untyped(each) if inspect.isfunction(each) and not inspect.iscoroutinefunction(each) else each
+        for each in entries
+    ]
 
 
 def as_enqueued(

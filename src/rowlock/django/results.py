@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from rowlock.django.compat import TaskError, TaskResultStatus
 from rowlock.django.task_job import CallInfo, TaskJob
-from rowlock.errors import CorruptPayload, JobFailed, LeaseLost, NotFound, ResultError
+from rowlock.errors import JobFailed, LeaseLost, NotFound, ResultError
 from rowlock.features.results import sql as results
 from rowlock.model.context import headers_of
 from rowlock.model.error_text import class_path
@@ -64,7 +64,7 @@ def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob 
         id,
         record.queue,
         info,
-        *_arguments(task_job, records.payload(conn, db, id)),
+        *_arguments(task_job, record.fingerprint, records.payload(conn, db, id), db),
         status=_STATUS.get(record.state, TaskResultStatus.FAILED),
         enqueued_at=info.enqueued_at or record.created_at,
         started_at=failed[0].started_at if failed else record.claimed_at,
@@ -91,14 +91,17 @@ def update(result: Any, **fields: Any) -> None:
         object.__setattr__(result, name, value)
 
 
-def _arguments(task_job: TaskJob, payload: bytes) -> tuple[Any, Any]:
+def _arguments(task_job: TaskJob, fingerprint: str, payload: bytes, db: Database) -> tuple[Any, Any]:
     def collect(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
         return args, kwargs
 
-    parameters = task_job.job._parameters
+    job, parameters = task_job.job, task_job.job._parameters
     try:
-        return parameters.call(collect, parameters.decode(payload), None)
-    except CorruptPayload:  # the function's signature has changed since
+        is_known = job._knows(fingerprint, db.payload_schemas)
+        return parameters.call(
+            collect, job._decode(fingerprint, payload) if is_known else parameters.decode(payload), None
+        )
+    except Exception:  # noqa: BLE001 - the signature has changed since, or a function in `accepts` has failed
         return (), {}
 
 

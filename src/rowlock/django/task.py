@@ -13,7 +13,7 @@ from rowlock.model.job import Call
 from rowlock.model.validation import did_you_mean
 
 # The excluded options have Django equivalents, such as `queue_name`, or don't apply to untyped arguments.
-JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "accepts", "signature"}
+JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "signature"}
 ENQUEUE_OPTIONS = frozenset(EnqueueOptions.__annotations__) - {"queue", "priority", "run_at", "schema"} | {"detached"}
 TASK_OPTIONS = JOB_OPTIONS | ENQUEUE_OPTIONS - {"batch"}
 

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from rowlock.declare.group import JobGroup
-from rowlock.django.arguments import as_enqueued, parameters_of, to_json_value
+from rowlock.django.arguments import as_enqueued, parameters_of, to_json_value, without_annotations
 from rowlock.django.compat import TaskResult, TaskResultStatus
 from rowlock.django.config import DEFAULT_MAX_ATTEMPTS, DEFAULT_TIMEOUT_S, get_config
 from rowlock.django.task import JOB_OPTIONS, TASK_OPTIONS, check_names
@@ -71,6 +71,7 @@ class TaskJob:
         self.keep_result = check_span(keep, what=f"{where}: keep_result", low=timedelta(seconds=1), high=MAX_DELAY)
         self._codec = KeptResult(Any, self.keep_result, job=where, names={})
         declared |= {option: options.pop(option) for option in JOB_OPTIONS & options.keys()}
+        declared["accepts"] = without_annotations(declared.get("accepts", ()))
 
         self._signature = parameters_of(task)
         parameters = Parameters(self._signature, where=where, names={})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import PurePath
@@ -340,7 +340,7 @@ class ConfiguredJob(Generic[P]):
         try:
             arguments = parameters.bind(args, kwargs, parameters.placeholder)
             payload = parameters.encode(arguments, payload_max)
-            request = self._request(payload)
+            request = self._request(payload, arguments)
         except (EncodeError, EnqueueValueError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
@@ -348,10 +348,11 @@ class ConfiguredJob(Generic[P]):
         is_missing = parameters.late is not None and arguments.get(parameters.late) is parameters.placeholder
         return Call(job, request, self._options, parameters.placeholder if is_missing else None)
 
-    def _request(self, payload: str) -> EnqueueRequest:
-        """Return the request for an encoded payload, with the job's options and those of `using`."""
+    def _request(self, payload: str, passed: Collection[str]) -> EnqueueRequest:
+        """Return the request for a payload that has the parameters `passed`, with all options."""
         job = self._job
-        request = EnqueueRequest(payload, job._parameters.fingerprint, None, None, None, job.priority, job.queue, None)
+        fingerprint = job._parameters.fingerprint_of(passed)
+        request = EnqueueRequest(payload, fingerprint, None, None, None, job.priority, job.queue, None)
         if job.expires is not None:
             request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
         if job.lock is not None or job.limit is not None:

@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from rowlock.errors import RowlockError
 from rowlock.model.payload.fingerprint import fingerprint as fingerprint_of
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.store import schema
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.row_format import RowFormat
@@ -48,7 +49,7 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
     statement = select(c.fingerprint, c.definition)
     if fingerprints is not None:
         # Skip malformed fingerprints. SQLite can store invalid text that can't be bound as a parameter.
-        missing = [each for each in fingerprints if each not in db.payload_schemas and str(each).isalnum()]
+        missing = [each for each in set(map(without_marks, fingerprints)) - db.payload_schemas.keys() if each.isalnum()]
         if not missing:
             return
         if len(missing) <= 500:

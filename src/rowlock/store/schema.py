@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text, text
 
+from rowlock.model.payload.fingerprint import MAX_LENGTH
 from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.utc_datetime import Instant
 
 metadata = MetaData()
 
+_FINGERPRINT = String(MAX_LENGTH)
 _JOB_AND_KEY = "concat(cast(job AS binary), x'00', cast(`key` AS binary))"  # bytes, so that no collation applies
 
 job = Table(
@@ -20,7 +22,7 @@ job = Table(
     metadata,
     Column("id", BigInteger, primary_key=True),
     Column("job", String(1024), nullable=False),
-    Column("fingerprint", String(64), nullable=False),
+    Column("fingerprint", _FINGERPRINT, nullable=False),
     Column("payload", Text, nullable=False),
     Column("key", String(1024)),
     Column("queue", String(128), nullable=False, server_default=text("'default'")),
@@ -196,7 +198,7 @@ known_job = Table(
     metadata,
     Column("pair", String(64), primary_key=True),
     Column("job", String(1024), nullable=False),
-    Column("fingerprint", String(64), nullable=False),
+    Column("fingerprint", _FINGERPRINT, nullable=False),
     Column("announced_at", Instant, nullable=False),
 )
 
@@ -213,7 +215,7 @@ version_set = Table(
     metadata,
     Column("set_id", String(32), primary_key=True),
     Column("job", String(1024), primary_key=True, info={"mysql_type": "varbinary(1024)"}),  # fits an index as bytes
-    Column("fingerprint", String(64), primary_key=True),
+    Column("fingerprint", _FINGERPRINT, primary_key=True),
     Column("lease_ms", BigInteger, nullable=False),
     Column("stored_at", Instant, nullable=False),
 )
@@ -236,7 +238,7 @@ schedule = Table(
     Column("id", String(32), primary_key=True),  # a hash of the name
     Column("name", String(1024), nullable=False, server_default=text("''"), info=_AS_BYTES),
     Column("job", String(1024), nullable=False, server_default=text("''"), info=_AS_BYTES),
-    Column("signature", String(64), nullable=False, server_default=text("''")),  # the payload's fingerprint
+    Column("signature", _FINGERPRINT, nullable=False, server_default=text("''")),  # the payload's fingerprint
     Column("request", Text, nullable=False),  # JSON: the payload and the options of the enqueue
     Column("timing", Text, nullable=False),  # JSON: the times, catch-up and overlap
     Column("fingerprint", String(64), nullable=False, server_default=text("''")),  # a hash of the declared times
@@ -340,7 +342,7 @@ wait_list = Table(
     Column("wait_key", String(32), primary_key=True),
     Column("queue", String(128), nullable=False),
     Column("job", String(1024), nullable=False),
-    Column("fingerprint", String(64), nullable=False),
+    Column("fingerprint", _FINGERPRINT, nullable=False),
     Column("lock_name", String(1024)),
     Column("limit_name", String(1024)),
     Column("opens_at", Instant, nullable=False),

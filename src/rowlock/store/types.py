@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from sqlalchemy.engine import URL, Connection
 
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.notify_throttle import NotifyThrottle
 
@@ -83,6 +84,7 @@ Records = Sequence[Mapping[str, Any]]
 """One mapping per job, with `id`, `token`, and the `PARAMETERS` that the SET clause uses."""
 Found = list[KeyedJob]
 R = TypeVar("R")
+K = TypeVar("K", bound=tuple[str, str])
 
 
 READY = ""
@@ -100,11 +102,31 @@ class JobVersion(NamedTuple):
     fingerprint: str
 
 
+class ByVersion(dict[K, R]):
+    """A dict by job name and fingerprint. The entry of a signature also stands for each call with that signature."""
+
+    def __missing__(self, version: K) -> R:
+        if version not in self:
+            raise KeyError(version)
+        return self[_signature_of(version)]
+
+    def __contains__(self, version: Any) -> bool:
+        return super().__contains__(version) or super().__contains__(_signature_of(version))
+
+    def get(self, version: K, default: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the entry of this version or of its signature, else `default`."""
+        return self[version] if version in self else default  # noqa: SIM401
+
+
+def _signature_of(version: tuple[str, str]) -> Any:
+    return version[0], without_marks(version[1])
+
+
 class VersionSet:
     """The job versions that a worker can run, and the lease of each in ms. Equal sets have the same `id`."""
 
     def __init__(self, lease_ms: Mapping[tuple[str, str], int]) -> None:
-        self.lease_ms: Mapping[tuple[str, str], int] = dict(lease_ms)
+        self.lease_ms: Mapping[tuple[str, str], int] = ByVersion(lease_ms)
         content = sorted((*version, lease) for version, lease in lease_ms.items())
         self.id = hashlib.sha256(ascii(content).encode()).hexdigest()[:32]
 

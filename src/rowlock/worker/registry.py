@@ -12,6 +12,7 @@ from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
 from rowlock.model.job import Job
 from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import (
     Blocked,
     Cancelled,
@@ -25,7 +26,7 @@ from rowlock.model.settlement import (
 )
 from rowlock.store.admin.release import Known
 from rowlock.store.database import Database
-from rowlock.store.types import Claimed, JobVersion, Source, VersionSet
+from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import process_name
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
@@ -89,7 +90,7 @@ class JobRegistry:
         self.backoff = backoff = Backoff(
             timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
         )
-        self.specs: dict[tuple[str, str], JobHandler] = {}
+        self.specs = ByVersion[tuple[str, str], JobHandler]()
         self.names: dict[str, Job[Any, Any]] = {}
         for job in self.jobs:
             lease = largest if largest_lease else lease_of(job, app.settings, db)
@@ -101,7 +102,7 @@ class JobRegistry:
                         job, fingerprint, lease, job.backoff or backoff, overrun_s, settings.payload_max
                     )
         known = versions_of(app, db)
-        self.versions = set(known)
+        self.versions = ByVersion(known)
         """All jobs that this application knows, including those whose handlers are in another program."""
         used = {job.limit for job in known.values()}
         self.limits = [limit for name, limit in sorted(app.declared_limits.items()) if name in used]
@@ -123,11 +124,15 @@ class JobRegistry:
 
     def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
         """Register the job versions whose stored schema is compatible with a handler. Return the new ones."""
-        new = {version for version in found if self.can_run(version)} - self.versions
+        new = set[JobVersion]()
+        for call in found:
+            if call not in self.versions and self.can_run(call):
+                signature = JobVersion(call.job, without_marks(call.fingerprint))
+                new.add(signature if self.can_run(signature) else call)
         for version in new:
             job = self.names[version.job]
             self.specs[version] = self.specs[version.job, job._parameters.fingerprint].for_version(version.fingerprint)
-        self.versions = self.versions | new
+        self.versions = ByVersion(self.versions | {version: self.names[version.job] for version in new})
         return new
 
     def can_run(self, version: JobVersion) -> bool:

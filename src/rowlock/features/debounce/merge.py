@@ -17,6 +17,7 @@ from rowlock.features.debounce.call import DebouncedCall, Status
 from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import Enqueued
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import State
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.jobs.insert import Insertion
@@ -199,8 +200,8 @@ def _can_take(job: Any, call: DebouncedCall) -> bool:
     if job.claimed_at is not None or job.cancelled or batch_id(headers_of(job.headers)) is not None:
         return False
     # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.
-    stored, new = (job.queue, job.fingerprint, job.lock_name, job.limit_name), call.request
-    return job.wait_key == sql.HELD or stored == (new.queue, new.fingerprint, new.lock, new.limit)
+    stored, new = (job.queue, without_marks(job.fingerprint), job.lock_name, job.limit_name), call.request
+    return job.wait_key == sql.HELD or stored == (new.queue, without_marks(new.fingerprint), new.lock, new.limit)
 
 
 def _wait_key(lock: str | None, limit: str | None) -> str:

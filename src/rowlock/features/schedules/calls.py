@@ -12,6 +12,7 @@ import msgspec
 from rowlock.errors import EnqueueValueError
 from rowlock.model.calls import shared_connection
 from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.payload.fingerprint import without_marks
 
 _UNSUPPORTED = ("run_at", "delay", "batch", "debounce", "debounce_max")
 
@@ -55,7 +56,7 @@ def restore_call(job: Job[Any, Any], signature: str, text: str) -> Call:
     """Return a stored call, converted from the fingerprint `signature`. Raises whatever `accepts` functions raise."""
     stored = decode_call(text)
     payload = stored.payload
-    if signature != job._parameters.fingerprint:
+    if without_marks(signature) != job._parameters.fingerprint:
         payload = job._parameters.encode(job._decode(signature, payload))
     configured = job.using(**stored.options) if stored.options else job
-    return Call(job, configured._request(payload), stored.options)
+    return Call(job, configured._request(payload, json.loads(payload)), stored.options)

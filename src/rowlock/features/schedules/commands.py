@@ -10,6 +10,7 @@ from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any
 from zoneinfo import ZoneInfo
 
+import msgspec
 import typer
 
 from rowlock.cli import output
@@ -148,7 +149,7 @@ def put(
         db = pick(loaded_app.databases, database or target.database)
         if db.declared_name != target.database:
             raise CommandError(f"job {job!r} is in database {target.database!r}, not {db.name!r}; correct --database")
-        call = Call(target, target._request(encoded), {"schema": db.tenant})
+        call = Call(target, target._request(encoded, msgspec.json.decode(encoded)), {"schema": db.tenant})
         created = loaded_app.schedules.put(name, call, _trigger(expr, timezone), **options)
     output.answer(f"{name}: {'created' if created else 'replaced'}", {"name": name, "created": created}, json=json)
 

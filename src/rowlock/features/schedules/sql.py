@@ -217,7 +217,7 @@ def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
     return next(iter(_rows(conn, _of_version(problem, version).limit(1))), None)
 
 
-def announced(conn: Connection, now: datetime) -> set[JobVersion]:
+def announced(conn: Connection, now: datetime) -> Collection[JobVersion]:
     """Return the job versions that live workers of any program can run."""
     return announced_since(conn, now - HEARTBEAT_TIMEOUT, inclusive=False)
 

@@ -9,7 +9,8 @@ Only arguments that were given are stored. Defaults aren't, because a default ma
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from copy import copy
 from inspect import Parameter
 from keyword import iskeyword
 from typing import Any, get_args, get_origin
@@ -25,7 +26,18 @@ from rowlock.model.payload.codec import WireType
 from rowlock.model.payload.compatibility import fits, unchanged_fields
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import dict_shape, optional_shape, sequence_shape
-from rowlock.model.payload.fingerprint import ABSENT, Schema, canonical, fingerprint
+from rowlock.model.payload.fingerprint import (
+    ABSENT,
+    DIGITS,
+    MAX_LENGTH,
+    OMITTED,
+    PASSED,
+    VAR_ARGS,
+    VAR_KWARGS,
+    Schema,
+    canonical,
+    fingerprint,
+)
 from rowlock.model.payload.shape import MARK_DEFAULTS, Outer, Shape, TypeMismatch, wrong_json
 from rowlock.model.signature import is_annotated_as
 from rowlock.model.validation import counted, did_you_mean
@@ -34,6 +46,8 @@ Arguments = dict[str, Any]
 
 UNNAMED = "_input"
 """The placeholder name for the handler's first parameter, in a job declared with `declare(input=…)`."""
+WRAPPER_KWARGS = "_kwargs"
+"""The name of a `**kwargs` that only stands for a decorator's unknown keywords. The function may refuse them."""
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -72,6 +86,9 @@ class Parameters(WireType[Arguments]):
         self._shapes = {each.name: _shape_of(each, compiler, where) for each in stored}
         self.names = tuple(self._shapes)
         self._required = self._shapes.keys() - {*self.defaults, self._var_args, self._var_kwargs}
+        variadic = {self._var_args: VAR_ARGS, self._var_kwargs: VAR_KWARGS}
+        marks = {name: variadic.get(name, PASSED) for name in sorted(self._shapes.keys() - self._required)}
+        self._marks = marks if DIGITS + 1 + len(marks) <= MAX_LENGTH else {}
         self.loosely_typed = compiler.loosely_typed
         first = self._shapes[self.first].schema(()) if self.first else None
         self.unnamed_fingerprint = fingerprint(canonical(["record", {UNNAMED: first} if first else {}]))
@@ -173,9 +190,55 @@ class Parameters(WireType[Arguments]):
 
     # --- the payload --------------------------------------------------------------------------------------
 
-    def can_read(self, stored: Any) -> bool:
-        """Return whether payloads with the stored schema fit these parameters."""
-        return fits([stored[0], self._renamed(stored[1])], self._schema((MARK_DEFAULTS,)))
+    def fingerprint_of(self, passed: Collection[str]) -> str:
+        """Return the fingerprint of a call that passes these parameters. The `late` one always counts as passed."""
+        if not self._marks:
+            return self.fingerprint
+        marks = [mark if name in passed or name == self.late else OMITTED for name, mark in self._marks.items()]
+        return f"{self.fingerprint}-{''.join(marks)}"
+
+    def can_read(self, stored: Any, marks: Mapping[str, str]) -> bool:
+        """Return whether a call with the stored schema fits these parameters. `marks` says what it has passed."""
+        if self._any_name and len(stored[1]) > 1:
+            return False
+        passed = {
+            name: field[1] if name in marks and field[0] == ABSENT else field
+            for name, field in stored[1].items()
+            if marks.get(name) != OMITTED
+        }
+        wanted: Any = self._schema((MARK_DEFAULTS,))
+        for name in self._surplus(marks):
+            field = passed.pop(name)
+            if not fits(field if marks[name] == VAR_KWARGS else ["dict", field], wanted[1][self._var_kwargs][1]):
+                return False
+        return fits([stored[0], self._renamed(passed)], wanted)
+
+    def reader_for(self, marks: Mapping[str, str]) -> Parameters:
+        """Return a codec for a call that `can_read` accepts. It gives `**kwargs` the values that have no parameter."""
+        if not (surplus := self._surplus(marks)) or (var_kwargs := self._var_kwargs) is None:
+            return self
+
+        def decode(raw: Any) -> Arguments:
+            if type(raw) is not dict:
+                raise wrong_json("an object", raw)
+            keywords: Arguments = {}
+            for name in filter(raw.__contains__, (var_kwargs, *surplus)):
+                more = raw.pop(name) if name == var_kwargs or marks[name] == VAR_KWARGS else {name: raw.pop(name)}
+                if type(more) is not dict or more.keys() & keywords.keys():
+                    raise TypeMismatch(f"can't be added to **{var_kwargs}").under(name)
+                keywords |= more
+            return self._decode_arguments({**raw, var_kwargs: keywords})
+
+        reader = copy(self)
+        reader._decode = decode
+        return reader
+
+    def _surplus(self, marks: Mapping[str, str]) -> list[str]:
+        """Return the passed parameters that don't exist here, and that `**kwargs` could take."""
+        if self._var_kwargs in (None, WRAPPER_KWARGS):
+            return []
+        taken = {*self._shapes, self.context, UNNAMED}
+        return [name for name, mark in marks.items() if mark in (PASSED, VAR_KWARGS) and name not in taken]
 
     def similarity(self, stored: Any) -> int:
         """Return how many parameters and fields of the stored schema have the same type here."""

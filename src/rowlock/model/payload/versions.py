@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EnqueueValueError
 from rowlock.model.job_options import Earlier
+from rowlock.model.payload.fingerprint import marks_of, without_marks
 from rowlock.model.payload.parameters import UNNAMED, Arguments, Parameters
 from rowlock.model.signature import names_around, read_parameters
 
@@ -36,7 +37,7 @@ class Versions:
         """The declared signatures by fingerprint, the present one first."""
         for each in accepts:
             self._accept(each, names)
-        self._readers: dict[str, str | None] = {each: each for each in self.declared}
+        self._readers: dict[str, Parameters | None] = dict(self.declared)
 
     def _accept(self, earlier: Any, names: Mapping[str, Any]) -> None:
         where = f"{self._job}: accepts"
@@ -68,29 +69,36 @@ class Versions:
         )
 
     def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
-        """Return whether payloads with this fingerprint can be decoded. `schemas` maps fingerprints to schemas."""
-        if fingerprint not in self._readers and fingerprint in schemas:
-            stored = json.loads(schemas[fingerprint])
-            fitting = (each for each, parameters in self.declared.items() if parameters.can_read(stored))
-            # Choose the most similar signature. For example, if int cents became float euros, an old payload fits both
-            # signatures but needs the converter. In a tie, the current signature wins, because it comes first.
-            self._readers[fingerprint] = max(
-                fitting, key=lambda each: self.declared[each].similarity(stored), default=None
-            )
-        return self._readers.get(fingerprint) is not None
+        """Return whether calls with this fingerprint can be decoded. `schemas` maps fingerprints to schemas."""
+        signature = without_marks(fingerprint)
+        for each in (signature, fingerprint):  # if the whole signature fits, all of its calls do
+            if each not in self._readers and signature in schemas:
+                self._readers[each] = self._choose_reader(json.loads(schemas[signature]), each)
+            if self._readers.get(each) is not None:
+                return True
+        return False
+
+    def _choose_reader(self, stored: Any, fingerprint: str) -> Parameters | None:
+        marks = marks_of(fingerprint, stored[1])
+        fitting = (each for each in self.declared.values() if each.can_read(stored, marks))
+        # Choose the most similar signature. For example, if int cents became float euros, an old payload fits both
+        # signatures but needs the converter. In a tie, the current signature wins, because it comes first.
+        closest = max(fitting, key=lambda each: each.similarity(stored), default=None)
+        return closest and closest.reader_for(marks)
 
     def decode(self, fingerprint: str, payload: bytes | str, encode_upgraded: Callable[[Any], str]) -> Arguments:
         """Return the arguments of a stored payload. `encode_upgraded` encodes the return value of a converter."""
-        reader = self._readers.get(fingerprint)
+        signature = without_marks(fingerprint)
+        reader = self._readers.get(signature) or self._readers.get(fingerprint)
         if reader is None:
             raise LookupError(f"{self._job} can't read payloads with the fingerprint {fingerprint}")
         try:
-            arguments = self.declared[reader].decode(payload)
+            arguments = reader.decode(payload)
         except CorruptPayload as error:
-            if reader == fingerprint:
+            if reader.fingerprint == signature:
                 raise
             raise SchemaMismatch(*error.args) from None
-        upgrade = self._upgrades.get(reader)
+        upgrade = self._upgrades.get(reader.fingerprint)
         if upgrade is None:
             return arguments
         upgraded = upgrade.parameters.call(upgrade.function, arguments, None)

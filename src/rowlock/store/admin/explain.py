@@ -12,6 +12,7 @@ from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.payload.signature_changes import signature_changes
 from rowlock.model.problems import command_hint
 from rowlock.model.settlement import ErrorCategory, State
@@ -226,7 +227,7 @@ def _unknown(record: JobRecord, versions: KnownVersions, unseen_for: timedelta |
 
 def _signature_changes(db: SqlContext, record: JobRecord, versions: KnownVersions) -> list[str]:
     """Return how the declared signature differs from the job's stored one, if this application can't read that."""
-    stored = db.payload_schemas.get(record.fingerprint)
+    stored = db.payload_schemas.get(without_marks(record.fingerprint))
     if stored is None or JobVersion(record.job, record.fingerprint) in versions:
         return []
     present = next((versions[each].schema for each in versions if each.job == record.job), None)

@@ -12,11 +12,12 @@ from typing import Any
 
 from sqlalchemy import CursorResult, TextClause, text
 
+from rowlock.model.payload.fingerprint import DIGITS
 from rowlock.store.types import IS_SUSPECT, Claimed, DialectContext, Source
 
-LEASE_MS = """(SELECT v.lease_ms FROM rowlock_version_set v
-              WHERE v.set_id = :set_id AND v.job = t.job AND v.fingerprint = t.fingerprint)"""
-"""SQL for the lease duration of job `t`. It is NULL if this worker can't run the job's version."""
+LEASE_MS = f"""(SELECT v.lease_ms FROM rowlock_version_set v WHERE v.set_id = :set_id AND v.job = t.job
+                AND v.fingerprint IN (t.fingerprint, substr(t.fingerprint, 1, {DIGITS})) LIMIT 1)"""
+"""SQL for the lease duration of job `t`. It is NULL if this worker knows neither the call nor its whole signature."""
 
 BEFORE_ALL = -(2**31) - 1
 """A sentinel that sorts before every valid priority."""

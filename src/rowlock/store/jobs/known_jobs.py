@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING
 from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.types import JobVersion, Rescued
+from rowlock.store.types import ByVersion, JobVersion, Rescued
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 if TYPE_CHECKING:
@@ -70,7 +71,8 @@ def unknown_versions(
     if not found:
         return found
     since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
-    return found - announced_since(conn, since, inclusive=unknown_ms > 0)
+    announced = announced_since(conn, since, inclusive=unknown_ms > 0)
+    return {version for version in found if version not in announced}
 
 
 def possibly_unserved(
@@ -126,8 +128,8 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
 
 def last_announced(conn: Connection, db: SqlContext, version: JobVersion) -> datetime | None:
     """Return when a worker last announced this job version, or None if none has in the last 30 days."""
-    row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(version))).first()
-    return None if row is None else row.announced_at
+    c, keys = schema.known_job.c, [_key(version), _key(JobVersion(version.job, without_marks(version.fingerprint)))]
+    return conn.scalar(select(c.announced_at).where(c.pair.in_(keys)).order_by(c.announced_at.desc()).limit(1))
 
 
 def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) -> list[tuple[JobVersion, int]]:
@@ -143,11 +145,12 @@ def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) ->
     return [(JobVersion(row.job, row.fingerprint), row.n) for row in rows]
 
 
-def announced_since(conn: Connection, since: datetime, *, inclusive: bool) -> set[JobVersion]:
+def announced_since(conn: Connection, since: datetime, *, inclusive: bool) -> Collection[JobVersion]:
     """Return the job versions that workers have announced after a time."""
     c = schema.known_job.c
     recent = c.announced_at >= since if inclusive else c.announced_at > since
-    return {JobVersion(row.job, row.fingerprint) for row in conn.execute(select(c.job, c.fingerprint).where(recent))}
+    rows = conn.execute(select(c.job, c.fingerprint).where(recent))
+    return ByVersion((JobVersion(row.job, row.fingerprint), None) for row in rows)
 
 
 def _block(

@@ -17,6 +17,7 @@ from rowlock.errors import HandlerKilled
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
 from rowlock.model.error_text import CLASSES, LOCATION
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
@@ -85,8 +86,9 @@ class HandlerProcess:
         fields = {name: getattr(context, name) for name in _FIELDS}
         fields |= {"headers": dict(context.headers), "database": attempt.owner.db.name}
         names = [name_of(each) for each in attempt.owner.resources.middleware]
-        schema = attempt.owner.db.payload_schemas.get(record.fingerprint)
-        schemas = {} if schema is None else {record.fingerprint: schema}
+        signature = without_marks(record.fingerprint)
+        schema = attempt.owner.db.payload_schemas.get(signature)
+        schemas = {} if schema is None else {signature: schema}
         with attempt.forwarding_stop(self._send_stop):
             await self._request(
                 Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields, names), attempt

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
@@ -86,8 +87,8 @@ class Announcer(Service):
             self._listed = True
         found = await self.query(db.aread(unknown_versions, registry.versions, 0))
         await self._load_schemas(found)
-        learned = await self._learn(found)
-        if unknown := {version.job for version in found if version not in learned}:
+        await self._learn(found)
+        if unknown := {version.job for version in found if version not in registry.versions}:
             if unknown - self._warned:
                 self._warn(await self.query(db.aread(left_behind, registry.versions, registry.names)))
             blocked = await self.query(db.arun_if_due(block_unknown, registry.versions, self._unknown_ms))
@@ -116,15 +117,14 @@ class Announcer(Service):
         self._log_runnable(sum(count for version, count in blocked if registry.can_run(version)))
 
     async def _load_schemas(self, versions: Iterable[JobVersion]) -> None:
-        wanted = {version.fingerprint for version in versions if version.job in self._registry.names}
+        wanted = {without_marks(version.fingerprint) for version in versions if version.job in self._registry.names}
         if not wanted <= self.db.payload_schemas.keys():
             await self.query(self.db.aread(payload_schemas.load, wanted))
 
-    async def _learn(self, versions: Iterable[JobVersion]) -> set[JobVersion]:
+    async def _learn(self, versions: Iterable[JobVersion]) -> None:
         if learned := self._registry.learn(versions):
             self._on_learned()
             await self.query(self.db.arun(announce, learned))
-        return learned
 
     async def _warn_of_removed_limits(self) -> None:
         if self._listed and monotonic() - self._began_at > DEPLOY_S:

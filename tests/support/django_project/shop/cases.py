@@ -118,6 +118,21 @@ class Tasks(TestCase):  # contract: G1
         assert finished(tasks.decorated.enqueue(1)).return_value == ["client", 1]
         assert finished(tasks.decorated.enqueue(number=2, loud=True)).return_value == ["CLIENT", 2]
 
+    def test_calls_of_an_earlier_signature(self):  # contract: J10
+        def enqueue_for(task, *args):
+            id = tasks.remind_as_it_was.enqueue(*args).id
+            with connection.cursor() as cursor:
+                cursor.execute("UPDATE rowlock_job SET job = %s WHERE id = %s", [task.module_path, int(id)])
+            return id
+
+        ids = [enqueue_for(tasks.remind, 7), enqueue_for(tasks.remind, 8, True)]
+        unfit = enqueue_for(tasks.decorated, 9)  # its decorator takes any keyword, but the function doesn't
+        drain()
+        advance(hours=0.5)
+        drain()
+        assert [tasks.remind.get_result(id).return_value for id in ids] == [7, -8]
+        assert app.jobs.get(int(unfit)).attempt == 0
+
     def test_schedule(self):
         advance(days=4 * 365 + 1)
         assert drain(task=tasks.leap_day) == 1

@@ -145,3 +145,18 @@ def on_finished(task_result, **_):
 
 
 signals.task_finished.connect(on_finished)
+
+
+@task
+def remind_as_it_was(user, legacy=False):
+    pass
+
+
+def with_legacy(user: Note, legacy):
+    return remind.prepare(-user)
+
+
+@task(accepts=[with_legacy], max_attempts=2, takes_context=True)
+def remind(context, user):
+    assert context.attempt == 2
+    return user
