@@ -147,6 +147,18 @@ def test_only_the_calls_that_do_not_fit_are_blocked(make_app: Any) -> None:
     assert Version(make_app, "a, *rest").app.jobs.release().count == 1
 
 
+@pytest.mark.databases("sqlite", reason="the worker decides this, not SQL")
+def test_a_strict_program_knows_only_the_calls_of_its_own_signature(app_factory: Any, make_app: Any) -> None:
+    # contract: J10
+    same, other = Version(make_app, "a: int, b: int = 1", "a: int, b: int = 1").jobs
+    made = [same.enqueue(1), other.enqueue(1)]
+    strict = Version(lambda group, _: app_factory(group, strict=True), "a: int, b: int = 1", "a: int")
+    assert [strict.app.jobs.explain(each.id).facts["known_here"] for each in made] == [True, False]
+    with strict.app.worker_thread():
+        strict.wait(made[:1])
+        strict.wait(made[1:], State.BLOCKED)
+
+
 def test_a_keyword_finds_its_new_parameter(make_app: Any) -> None:
     # contract: J10
     old, new = Version(make_app, "**more"), Version(make_app, "size: int = 1, **more")

@@ -64,9 +64,8 @@ class Versions:
 
     def is_declared(self, fingerprint: str) -> bool:
         """Return whether a declared signature has this fingerprint, also as `declare(input=…)` computes it."""
-        return fingerprint in self.declared or any(
-            fingerprint == each.unnamed_fingerprint for each in self.declared.values()
-        )
+        signature = without_marks(fingerprint)
+        return any(signature in (each.fingerprint, each.unnamed_fingerprint) for each in self.declared.values())
 
     def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
         """Return whether calls with this fingerprint can be decoded. `schemas` maps fingerprints to schemas."""

@@ -11,6 +11,7 @@ from asgiref.sync import sync_to_async
 from django.db import IntegrityError, transaction
 
 import rowlock
+from rowlock import Retry
 from rowlock.django import app
 from rowlock.django.compat import signals
 from shop.models import Note
@@ -156,7 +157,6 @@ def with_legacy(user: Note, legacy):
     return remind.prepare(-user)
 
 
-@task(accepts=[with_legacy], max_attempts=2, takes_context=True)
+@task(accepts=[with_legacy], takes_context=True)
 def remind(context, user):
-    assert context.attempt == 2
-    return user
+    return Retry(after=60) if context.attempt == 1 else user
