@@ -134,12 +134,12 @@ async def test_a_late_success_counts_as_a_timeout(make: Callable[..., Live]) -> 
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(
+async def test_an_overrun_last_attempt_is_settled_and_keeps_its_slot(
     make: Callable[..., Live], kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: R3
     live, signals, starts = make(workers=2), Signals(), list[int]()
-    options: dict[str, Any] = {"max_attempts": 2, "timeout": 0.1, "overrun": 0.1, "backoff": Backoff(1_000, 1_000)}
+    options: dict[str, Any] = {"max_attempts": 1, "timeout": 0.1, "overrun": 0.1}
 
     def thread(ctx: Context) -> None:
         starts.append(ctx.attempt)
@@ -164,7 +164,7 @@ async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(
     async with live.worker():
         first = job.enqueue()
         record = await live.until(first, lambda record: record.error_category)
-        assert (record.state, record.error_category, record.attempt) == ("pending", "timed_out", 1)
+        assert (record.state, record.error_category, record.attempt) == ("dead", "timed_out", 1)
         assert not live.told("lost")
         assert not signals["let go"].is_set
         await wait_until_async(lambda: live.app.health()["counters"]["settled"] == {"timed_out": 1})
@@ -179,7 +179,7 @@ async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(
             await live.ended(third)
         dropped = [line.getMessage() for line in caplog.records if "result is dropped" in line.getMessage()]
         assert len(dropped) == 1
-        assert live.row(first).state == "pending"
+        assert live.row(first).state == "dead"
     assert starts == [1]
 
 

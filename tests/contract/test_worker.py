@@ -146,6 +146,30 @@ async def test_a_failed_dispatch_requeues_without_spending_an_attempt(
     assert "S3CR3T" not in caplog.text
 
 
+async def test_a_queue_whose_jobs_cant_be_started_backs_off_and_is_unhealthy(
+    make: Callable[..., Live], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: H1, C3
+    live = make()
+    monkeypatch.setattr("rowlock.worker.monitoring.outage.Pauses.next", lambda _: 3_600.0)
+
+    @live.jobs.job(max_attempts=1, timeout=30, name="work")
+    async def work() -> None: ...
+
+    @live.jobs.job(max_attempts=1, timeout=30, name="other", queue="other")
+    async def other() -> None: ...
+
+    async with live.worker():
+        with fault("claimed", ValueError("S3CR3T")):
+            work.enqueue()
+            await wait_until_async(lambda: live.app.health()["status"] == "failing")
+        waiting = work.enqueue()  # this wakes the queue
+        await live.ended(other.enqueue())
+        assert live.row(waiting).state == "pending"
+        loop = live.app.health()["loops"]["claim:default"]
+        assert (loop["working"], loop["error"]) == (False, "claimed jobs could not be started (ValueError)")
+
+
 @pytest.mark.core
 @pytest.mark.rest
 async def test_two_workers_share_a_queue_without_running_anything_twice(

@@ -61,11 +61,9 @@ async def slow(ctx: Context) -> None:
         await asyncio.sleep(0.2)
         note("cleaned up", ctx)
 
-@jobs.job(name="swallows", max_attempts=2, timeout=0.3, overrun=0.6, backoff=Backoff(base=0.001, cap=0.001))
+@jobs.job(name="swallows", max_attempts=2, timeout=0.3, overrun=0.6)
 async def swallows(ctx: Context) -> None:
     note("start", ctx)
-    if ctx.attempt > 1:
-        return
     try:
         await asyncio.sleep(60)
     except asyncio.CancelledError:
@@ -98,22 +96,22 @@ def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str,
     kit.wait_for("goes on")
     table.wait(lambda rows: all(row.state in ("succeeded", "dead") for row in rows), story=kit.story)
     ends = table.ends()
-    # One attempt is one start, also when it times out. R3: the next one may overlap once the overrun is over.
+    # One attempt is one start, also when it times out. R3: none starts beside the one that still runs.
     assert ends.pop("slow") == ("dead", 1, "timed_out")
     assert ends.pop("deaf") == ("dead", 1, "timed_out")
-    assert ends.pop("swallows") == ("succeeded", 2, None)
+    assert ends.pop("swallows") == ("dead", 1, "timed_out")
     assert ends.pop("quick") == ends.pop("good") == ("succeeded", 1, None)
     assert set(ends.values()) == {("dead", 1, "failed")}
     assert len(ends) == 16
     assert kit.effects("cleaned up")
-    assert len(kit.effects("start")) == len(table.rows()) + 1
+    assert len(kit.effects("start")) == len(table.rows())
     # What comes in late is dropped, with one line for each.
     kit.release("goes on")
     kit.release("deaf")
     for job in ("swallows", "deaf"):
         wait_logged(worker, "WARNING", f"job {table.one(job).id} ({job!r}): the handler of attempt 1 ended after")
     assert len(logged([worker], "WARNING")) == 3  # with the one of the first attempt itself
-    assert table.ends()["swallows"] == ("succeeded", 2, None)
+    assert table.ends()["swallows"] == ("dead", 1, "timed_out")
     assert worker.running
     kit.module.good.enqueue()
     table.wait(lambda rows: rows[-1].state == "succeeded", story=kit.story)

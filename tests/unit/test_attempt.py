@@ -17,6 +17,7 @@ from rowlock.model.context import StopReason
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.worker import clock, fault_points
 from rowlock.worker.attempts import attempt, stray_tasks
+from rowlock.worker.background_service import NoProgress
 from support.middleware import after, before
 from support.scripted import SlotsHarness
 from support.waiting import wait_until_async
@@ -192,11 +193,11 @@ async def test_a_handler_that_blocks_the_loop_past_its_deadline_is_timed_out() -
     assert (await harness.run(blocks)).category is ErrorCategory.TIMED_OUT
 
 
-async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_overrun_last_attempt_is_settled_and_keeps_its_slot(caplog: pytest.LogCaptureFixture) -> None:
     """contract: R3, H1"""
     jobs, go_on = JobGroup(), threading.Event()
 
-    @jobs.job(max_attempts=2, timeout=0.02, overrun=0.02)
+    @jobs.job(max_attempts=1, timeout=0.02, overrun=0.02)
     def hangs() -> None:
         go_on.wait(20)
 
@@ -382,7 +383,8 @@ async def test_a_failed_dispatch_requeues_every_job_and_refunds_its_attempt() ->
 
     harness = SlotsHarness(jobs)
     fault_points.arm("claimed", RuntimeError("armed"))
-    assert not harness.slots.start_claimed([harness.record(works) for _ in range(3)], harness.loop.time())
+    with pytest.raises(NoProgress):
+        harness.slots.start_claimed([harness.record(works) for _ in range(3)], harness.loop.time())
     assert harness.settler.outcomes() == ["interrupted"] * 3
     assert all(each.refund and each.delay_ms is None for each in harness.settler.given)
     assert not harness.slots.running

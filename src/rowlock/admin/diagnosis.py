@@ -15,11 +15,11 @@ from sqlalchemy.engine import Connection
 from rowlock.admin.queues import QueueInfo, job_queues, table_queues
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
+from rowlock.model.settlement import MAX_TIMEOUTS, State
 from rowlock.model.validation import counted
 from rowlock.store import history, workers
 from rowlock.store.admin.failures import Failure, failures
-from rowlock.store.admin.stalled import MAX_FOUND, held_locks, unknown_due
+from rowlock.store.admin.stalled import MAX_FOUND, held_locks, overruns, unknown_due
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
@@ -58,6 +58,7 @@ class Diagnosis:
         if served := waiting & self._served:
             yield from self._unknown_jobs(served)
             yield from self._held_locks(served)
+        yield from self._overruns()
         yield from self._failure_rates()
         yield from self._retrying()
         yield from self._dead_letters()
@@ -144,6 +145,22 @@ class Diagnosis:
                 job=each.job,
                 job_id=each.id,
             )
+
+    def _overruns(self) -> Iterator[Problem]:
+        if not (self.workers and (found := overruns(self._conn, self._db, self._now))):
+            return
+        first, more = found[0], f", and so do {len(found) - 1:,} more" if len(found) > 1 else ""
+        yield Problem(
+            ProblemKind.OVERRUN,
+            f"Job {first.id} ({first.job}) still runs after its timeout{more}",
+            f"A retry waits until the function has ended. After {MAX_TIMEOUTS} more timeouts, the job is dead. "
+            "If the function hangs, restart its worker.",
+            ("jobs", "show", str(first.id)),
+            needs_attention=any(each.late > min(GRACE, self._max_wait) for each in found),
+            count=len(found),
+            job=first.job,
+            job_id=first.id,
+        )
 
     def _held_locks(self, queues: set[str]) -> Iterator[Problem]:
         for each in held_locks(self._conn, self._db, queues, self._now, min(GRACE, self._max_wait)):

@@ -22,6 +22,8 @@ class ProblemKind(StrEnum):
     """Jobs are due in a queue that no running worker serves."""
     UNKNOWN_JOB = "unknown_job"
     """Jobs are due whose name or signature no running worker declares."""
+    OVERRUN = "overrun"
+    """Jobs still run after their timeout. Their next attempts wait until they have ended."""
     HELD_LOCK = "held_lock"
     """A job has held its lock for a long time, and others wait for it."""
     FAILURE_RATE = "failure_rate"

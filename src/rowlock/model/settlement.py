@@ -84,6 +84,12 @@ class TimedOut:
 
     stopped: BaseException | None = None
     """What the handler raised when it was stopped. The traceback shows where it was interrupted."""
+    abandoned: bool = False
+    """Whether the worker gave up waiting for the handler. The job is then dead, as a retry would run beside it."""
+
+
+MAX_TIMEOUTS = 10
+"""For how many times its timeout a retry waits for a handler that outlived its grace period."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +208,9 @@ def decide(
                 return settlement
             error = end.error if isinstance(end, Raised) else not_an_outcome(answer)
             return failed(ErrorCategory.FAILED, error, error)
+        case TimedOut(abandoned=True):
+            summary = f"the handler still ran after {MAX_TIMEOUTS} more timeouts, and a retry would have run beside it"
+            return Settlement(id, token, State.DEAD, "timed_out", category=ErrorCategory.TIMED_OUT, summary=summary)
         case TimedOut(stopped):
             return failed(ErrorCategory.TIMED_OUT, None, stopped)
         case Blocked(category):

@@ -34,6 +34,10 @@ def adaptive_interval(work: float, longest_s: float) -> float:
     return min(longest_s, max(MIN_POLL_S, (monotonic() - work) / 2))
 
 
+class NoProgress(Exception):  # noqa: N818 - a state, not a bug
+    """Raised by an iteration that reached the database, but got none of its work done. The message has no secrets."""
+
+
 class Service(ABC):
     """A background loop: works, pauses, and backs off while the database is down.
 
@@ -89,6 +93,9 @@ class Service(ABC):
                     pause_s = await self.work()
                     if self._limiter is not None:
                         pause_s = self._limiter.pause(pause_s, self.max_idle_pause_s)
+                except NoProgress as reason:
+                    await self._back_off(self.health.made_no_progress(str(reason)))
+                    continue
                 except Exception as error:
                     # Also back off on a resource shortage: connecting can need a thread, for DNS or for SQLite.
                     if not isinstance(error, DATABASE_FAILURES) and shortage_of(error) is None:
@@ -112,6 +119,13 @@ class Service(ABC):
         """Stop after the current iteration."""
         self._stopped = True
         self.wake()
+
+    async def _back_off(self, seconds: float) -> None:
+        """Sleep through wake-ups, because more work would only fail, too."""
+        until = monotonic() + seconds
+        while not self._stopped and (left_s := until - monotonic()) > 0:
+            self._woken = False
+            await self._sleep(left_s)
 
     async def _sleep(self, seconds: float) -> None:
         if self._woken:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from time import monotonic
 from typing import Any
 
@@ -13,6 +14,7 @@ from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, stray_tasks
+from rowlock.worker.background_service import NoProgress
 from rowlock.worker.connection_budget import needs_of
 from rowlock.worker.consumer import Consumer, consumers_of
 from rowlock.worker.database_worker import DatabaseWorker
@@ -362,7 +364,8 @@ class Worker:
                     slots.limit_batch_size(limit - claimed)
                 # Poll first, so that the claim knows whether the last handler enqueued jobs with a lock or a limit.
                 await producer.claimer.peek()
-                claimed += await producer.claimer.claim(1)
+                with suppress(NoProgress):  # the job is requeued, and the next drain runs it
+                    claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)
                 await asyncio.wait_for(db_worker.flush(), DRAIN_FLUSH_S)
                 if slots.writer is not None:

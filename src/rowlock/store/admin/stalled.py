@@ -1,4 +1,4 @@
-"""Find due jobs whose queue has a worker, but that wait for a lock or have a version that no worker knows."""
+"""Find jobs that wait although their queue has a worker: for a lock, a timed-out handler, or code that knows them."""
 
 from __future__ import annotations
 
@@ -44,6 +44,30 @@ class UnknownVersion(NamedTuple):
     run_at: datetime | None
     waiting: int
     name_is_known: bool
+
+
+class Overrun(NamedTuple):
+    """A job whose worker still holds it after its timeout."""
+
+    id: int
+    job: str
+    late: timedelta
+
+
+def overruns(conn: Connection, db: SqlContext, now: datetime) -> list[Overrun]:
+    """Return the running jobs whose timeout has passed, the oldest first. Skip those whose lease has expired."""
+    statement = text(
+        f"SELECT id, job, claimed_at, timeout_ms FROM {table_of(db, State.RUNNING)} AND lease_expires_at > :now"
+        f" AND claimed_at BETWEEN :earliest AND :now AND timeout_ms BETWEEN 1 AND {2**31 - 1} ORDER BY claimed_at, id"
+    )
+    # The bounds keep unreadable values out.
+    times = {"earliest": db.dialect.to_db(now - timedelta(days=365)), "now": db.dialect.to_db(now)}
+    found: list[Overrun] = []
+    for row in fetch(conn, statement, times):
+        late = now - (db.dialect.from_db(row.claimed_at) or now) - timedelta(milliseconds=row.timeout_ms)
+        if late > timedelta(0):
+            found.append(Overrun(row.id, row.job, late))
+    return found
 
 
 def held_locks(

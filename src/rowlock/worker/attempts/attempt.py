@@ -20,6 +20,7 @@ from rowlock.model.context import Context, ProcessContext, StopReason
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
+    MAX_TIMEOUTS,
     Cancelled,
     End,
     Interrupted,
@@ -93,6 +94,8 @@ class Attempt:
     """Why the handler was asked to stop."""
     cancelled = False
     """Whether a cancel request has arrived. That can happen in any state."""
+    overran = False
+    """Whether the handler outlived its grace period. The timeout is then already reported."""
 
     # The following attributes are for transactional handlers. See `transactional.py`.
     transaction: HandlerTransaction | None = None
@@ -253,7 +256,8 @@ class Attempt:
             return Interrupted(started=True)
         if late:
             self.transition(Trigger.TIME_OUT)
-            self.report_failure(self._timeout_error(error), TimedOut())
+            if not self.overran:
+                self.report_failure(self._timeout_error(error), TimedOut())
             return TimedOut(error)
         if self._stray is not None:
             error = self._stray
@@ -330,12 +334,27 @@ class Attempt:
         self.deadline = monotonic()
 
     def _on_overrun(self) -> None:
-        """Settle a handler that outlived its grace period. Its slot stays taken until it exits."""
+        """Handle a handler that outlived its grace period. Its slot stays taken until it exits.
+
+        If the job has attempts left, the worker keeps its claim, so that no retry runs beside the handler.
+        """
         if self.closed or self.ended is not None:
             return
+        self.overran = True
         self._report(self._timeout_error(), TimedOut(), still_runs=True)
-        self.close(Cancelled() if self.cancelled else TimedOut())
+        if self.cancelled or all(self.owner.is_final(part, TimedOut()) for part in self.parts):
+            self.stop_waiting()
+        else:
+            wait_s = MAX_TIMEOUTS * self.record.timeout_ms / 1000
+            for each in (self, *self.parts):
+                each.limit = monotonic() + wait_s
+            self._timer = self.owner.resources.loop.call_later(wait_s, partial(self.stop_waiting, abandoned=True))
         self.owner.overran(self)
+
+    def stop_waiting(self, *, abandoned: bool = False) -> None:
+        """Settle the attempt if its handler outlived its grace period, and still runs."""
+        if self.overran and not self.closed and self.ended is None:
+            self.close(Cancelled() if self.cancelled else TimedOut(abandoned=abandoned))
 
     def request_stop(self, reason: StopReason) -> None:
         """Set the stop reason, and cancel an async handler. Only `LOST` overrides an earlier reason."""
@@ -366,6 +385,7 @@ class Attempt:
         self.cancelled = True
         if self.stop is None and not self.closed and self.ended is None:
             self.request_stop(StopReason.CANCELLED)
+        self.stop_waiting()
 
     def postpone(self) -> None:
         """Requeue the record after a pause, because the system has no thread or process for its handler.
@@ -634,7 +654,7 @@ class Owner(Protocol):
         ...
 
     def overran(self, attempt: Attempt) -> None:
-        """Count a handler that still runs, although its attempt was settled."""
+        """Count a handler that outlived its grace period."""
         ...
 
     def leave(self, attempt: Attempt) -> None:

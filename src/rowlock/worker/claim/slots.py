@@ -31,6 +31,7 @@ from rowlock.worker.attempts.handler import Refused
 from rowlock.worker.attempts.multi_row import MultiRowAttempt, RowAttempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
+from rowlock.worker.background_service import NoProgress
 from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.error_log import describe_error, log
@@ -147,7 +148,7 @@ class Slots:
     def start_claimed(self, records: Sequence[Claimed], sent: float) -> int:
         """Start claimed records, and return how many. `sent` is when the claim was sent.
 
-        If starting one fails, requeue the rest and return 0.
+        If starting one fails, requeue the rest and raise `NoProgress`.
         """
         kind = Attempt if self.batch_size is None else RowAttempt
         attempts = [kind(self, record, sent) for record in records]
@@ -182,7 +183,7 @@ class Slots:
             )
             for attempt in attempts[started:]:
                 self._release(attempt)
-            return 0
+            raise NoProgress(f"claimed jobs could not be started ({describe_error(error, location=False)})") from None
         return len(attempts)
 
     async def let_short_handlers_end(self, started: int) -> None:
@@ -209,9 +210,8 @@ class Slots:
         if (earlier := self.here.get(attempt.id)) is not None:
             if not earlier.closed:  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
-            if earlier.lost:  # wait for a handler that lost its claim, but not for one that timed out
-                self._release(attempt, STILL_RUNNING_DELAY_MS)
-                return False
+            self._release(attempt, STILL_RUNNING_DELAY_MS)
+            return False
         self.here[attempt.id] = attempt
         waited = max(0.0, min(record.waited, unseen_s))
         series.count_claimed(waited)
@@ -386,6 +386,7 @@ class Slots:
         """Cancel the remaining handlers when the shutdown's grace period ends."""
         for attempt in list(self.running.values()):
             attempt.abandon_unstarted()
+            attempt.stop_waiting()
             if not attempt.closed:
                 attempt.request_stop(StopReason.SHUTDOWN)
 

@@ -215,6 +215,13 @@ class ServiceHealth:
             self.outage.begun(self.beat.name, error)
         return self._pauses.next()
 
+    def made_no_progress(self, reason: str) -> float:
+        """Record an iteration that failed although the database works. Return the backoff in seconds."""
+        self._failing = True
+        self.beat.failed(reason)
+        self.outage.worked(self.beat.name)
+        return self._pauses.next()
+
     def ended(self) -> None:
         """Record that the service has stopped, so that it doesn't keep an outage open."""
         self._failing = False
