@@ -337,7 +337,7 @@ class Machine(RuleBasedStateMachine):
         assert rows.keys() == self.model.records.keys()
         for id_, row in rows.items():
             model = self.model.records[id_]
-            token = row.token if row.token in self.tokens or row.token is None else model.token  # an enqueue's own
+            token = row.token if row.token in self.tokens or row.token is None else model.token  # or a mark
             found = Record(
                 row.job,
                 row.key,

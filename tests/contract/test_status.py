@@ -122,7 +122,7 @@ def test_a_few_failures_need_no_attention(app: App, table: JobTable) -> None:  #
 def test_a_held_lock_and_an_unknown_signature_name_a_job(app: App, table: JobTable) -> None:  # contract: O8
     heartbeat(app)
     [holder] = table.running(**CHARGE, lock_name="ann@example.com")
-    table.change(holder.id, claimed_at=ago(minutes=10))
+    table.change(holder.id, claimed_at=ago(minutes=10), timeout_ms=3_600_000)
     table.add(1, **CHARGE, lock_name="other", wait_key="limited")
     assert kinds(app) == {}
     table.add(2, **CHARGE, lock_name="ann@example.com", wait_key="limited")

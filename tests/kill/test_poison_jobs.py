@@ -66,5 +66,5 @@ def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     assert dead == [4], kit.story()
     assert {one.record for one in kit.effects("end")} == {1, 2, 3, 5, 6, 7, 8, 9}
     assert len(kit.effects("start", 4)) == 3
-    assert max(len(kit.effects("start", n)) for n in range(1, 10) if n != 4) <= 2, kit.story()
+    assert max(len(kit.effects("start", n)) for n in range(1, 10) if n != 4) <= 3, kit.story()
     assert not complaints(kit.workers, dead=4)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from rowlock.model.suspects import Admit
 from rowlock.store import schema
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.sessions.protocols import Skip
@@ -65,7 +66,7 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         [first] = jobs.add(queue=queue, job=names[-1])
         row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
         ids = jobs.add_rows([row | {"job": names[n % len(names)]} for n in range(400)])
-        claim = cost(jobs, source.claim, 4, Skip(suspects=1))
+        claim = cost(jobs, source.claim, 4, Skip(suspects=Admit.ONE))
         assert [record.id for record in claim[0].answer] == [first, *ids[:3]]
         costs.append((idle, claim))
     # An unknown job costs its row, and one probe of the version set.

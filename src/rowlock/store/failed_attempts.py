@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -100,6 +101,12 @@ def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[Fail
     c = schema.attempt.c
     rows = conn.execute(select(*_SHOWN).where(c.job_id == id).order_by(c.id.desc()).limit(limit))
     return [FailedAttempt(**row) for row in rows.mappings()]
+
+
+def lost_before(conn: Connection, records: Sequence[int]) -> Counter[int]:
+    """Return the number of lost attempts of each job."""
+    c = schema.attempt.c
+    return Counter(conn.scalars(select(c.job_id).where(c.job_id.in_(records), c.outcome == LOST)) if records else ())
 
 
 def locations_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:

@@ -168,8 +168,8 @@ class Claimed(NamedTuple):
     """Whether the job has a cancel request. If so, it is settled as cancelled without running."""
     waited: float = 0.0
     """Seconds from `run_at` to the claim, both by the database's clock."""
-    suspect: bool | int = False
-    """Whether the job's previous attempt never finished, so the job may have crashed its worker."""
+    suspect: int = 0
+    """The job's `Suspicion`. Above 0, its previous attempt never finished, so it may have crashed its worker."""
     limited: bool = False
     """Whether the job has a lock or a limit. If so, its settlement can unblock other jobs."""
 
@@ -207,7 +207,7 @@ class Candidate(Protocol):
     wait_key: str
     lock_name: str | None
     limit_name: str | None
-    suspect: bool | int
+    suspect: int
     is_due: bool | int
 
 
@@ -290,8 +290,10 @@ It doesn't use EXISTS, because a planner may then read all requests.
 """
 
 
-IS_SUSPECT = "(t.attempt > 0 AND t.token IS NULL)"
-"""SQL that is true if the last attempt of the pending job `t` crashed. `rescue` marks that by clearing the token."""
+ISOLATE = "isolate"
+"""The token that `rescue` leaves in a crash suspect that needs isolation. In other suspects, it clears the token."""
+SUSPICION = f"(CASE WHEN t.attempt = 0 THEN 0 WHEN t.token IS NULL THEN 1 WHEN t.token = '{ISOLATE}' THEN 2 ELSE 0 END)"
+"""SQL for the `Suspicion` of the pending job `t`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,21 +323,6 @@ def one_of(states: Sequence[str]) -> str:
     if len(states) == 1:
         return f"= '{states[0]}'"
     return "IN (" + ", ".join(f"'{state}'" for state in states) + ")"
-
-
-def at_most(suspects: int | None, records: Sequence[R], is_suspect: Callable[[R], object]) -> list[R]:
-    """Return `records`, keeping at most `suspects` of those whose last attempt crashed. None keeps all."""
-    if suspects is None:
-        return list(records)
-    left = suspects
-    kept: list[R] = []
-    for record in records:
-        if is_suspect(record):
-            left -= 1
-            if left < 0:
-                continue
-        kept.append(record)
-    return kept
 
 
 def driver_error(error: BaseException) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -64,9 +65,10 @@ def overruns(conn: Connection, db: SqlContext, now: datetime) -> list[Overrun]:
     times = {"earliest": db.dialect.to_db(now - timedelta(days=365)), "now": db.dialect.to_db(now)}
     found: list[Overrun] = []
     for row in fetch(conn, statement, times):
-        late = now - (db.dialect.from_db(row.claimed_at) or now) - timedelta(milliseconds=row.timeout_ms)
-        if late > timedelta(0):
-            found.append(Overrun(row.id, row.job, late))
+        with suppress(ValueError):  # on SQLite, any text can sort between the bounds
+            late = now - (db.dialect.from_db(row.claimed_at) or now) - timedelta(milliseconds=row.timeout_ms)
+            if late > timedelta(0):
+                found.append(Overrun(row.id, row.job, late))
     return found
 
 

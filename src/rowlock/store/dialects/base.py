@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from sqlalchemy import ColumnElement, Executable, literal, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.suspects import Admit
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.connector import ConnectorHooks
@@ -133,7 +134,7 @@ class Dialect(ABC):
         db: DialectContext,
         source: Source,
         limit: int,
-        suspects: int | None,
+        suspects: Admit,
         also: FencedUpdate | None,
     ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` in the same statement."""

@@ -13,7 +13,8 @@ from typing import Any
 from sqlalchemy import CursorResult, TextClause, text
 
 from rowlock.model.payload.fingerprint import DIGITS
-from rowlock.store.types import IS_SUSPECT, Claimed, DialectContext, Source
+from rowlock.model.suspects import Admit, Suspicion
+from rowlock.store.types import SUSPICION, Claimed, DialectContext, Source
 
 LEASE_MS = f"""(SELECT v.lease_ms FROM rowlock_version_set v WHERE v.set_id = :set_id AND v.job = t.job
                 AND v.fingerprint IN (t.fingerprint, substr(t.fingerprint, 1, {DIGITS})) LIMIT 1)"""
@@ -41,18 +42,20 @@ def unexpired(now: str) -> str:
     return f"(t.expires_at IS NULL OR t.expires_at > {now})"
 
 
-def runnable(now: str, *, skip_suspects: bool = False) -> str:
+def runnable(now: str, *, suspects: Admit = Admit.ALL) -> str:
     """Return the condition that this worker may start a pending job once it is due."""
-    no_suspect = f" AND NOT {IS_SUSPECT}" if skip_suspects else ""
-    return f"t.attempt < t.max_attempts{no_suspect}\n        AND {unexpired(now)}\n        AND {LEASE_MS} IS NOT NULL"
+    # With NOT IN, planners expect that nearly all rows pass.
+    refused = ", ".join(str(level.value) for level in Suspicion if level > suspects.max_suspicion)
+    admitted = f" AND {SUSPICION} NOT IN ({refused})" if refused else ""
+    return f"t.attempt < t.max_attempts{admitted}\n        AND {unexpired(now)}\n        AND {LEASE_MS} IS NOT NULL"
 
 
-def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
+def runnable_or_future(now: str, *, suspects: Admit = Admit.ALL) -> str:
     """Return the condition that a job is runnable or not due yet.
 
     Future jobs must count towards the LIMIT. Otherwise the query would scan all future jobs.
     """
-    return f"(t.run_at > {now} OR ({runnable(now, skip_suspects=skip_suspects)}))"
+    return f"(t.run_at > {now} OR ({runnable(now, suspects=suspects)}))"
 
 
 @lru_cache(maxsize=8)
@@ -81,17 +84,17 @@ SELECT wait_key, priority, run_at, {now} AS now FROM level WHERE run_at IS NOT N
 
 
 @lru_cache(maxsize=256)
-def candidates(wait_keys: int, hint: str, now: str, *, skip_suspects: bool, one_priority: bool = False) -> TextClause:
+def candidates(wait_keys: int, hint: str, now: str, *, suspects: Admit, one_priority: bool = False) -> TextClause:
     """Read the first jobs of each wait key in claim order, without locks. With `one_priority`, only due ones."""
     if one_priority:
-        condition = f"t.priority = :priority AND t.run_at <= {now} AND {runnable(now, skip_suspects=skip_suspects)}"
+        condition = f"t.priority = :priority AND t.run_at <= {now} AND {runnable(now, suspects=suspects)}"
     else:
-        condition = runnable_or_future(now, skip_suspects=skip_suspects)
+        condition = runnable_or_future(now, suspects=suspects)
     ranges = (
         f"""
 SELECT * FROM (
   SELECT t.priority, t.run_at, t.id, t.job, t.fingerprint, t.wait_key, t.lock_name, t.limit_name,
-         {IS_SUSPECT} AS suspect, t.run_at <= {now} AS is_due
+         {SUSPICION} AS suspect, t.run_at <= {now} AS is_due
     FROM rowlock_job t {hint}
    WHERE {pending(f":key{n}")} AND {condition} AND {NOT_PAUSED}
    ORDER BY t.priority, t.run_at, t.id LIMIT :limit{n}) AS range{n}"""
@@ -111,7 +114,7 @@ def _row_class(*columns: str) -> Any:
     return namedtuple("ClaimRow", columns)  # noqa: PYI024  # pyright: ignore[reportUntypedNamedTuple]
 
 
-def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: bool) -> Claimed:
+def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: int) -> Claimed:
     """Convert a row returned by a claim to a `Claimed`."""
     key = row.key
     return Claimed(

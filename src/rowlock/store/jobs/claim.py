@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
+from rowlock.model.suspects import Admit
 from rowlock.store.dialects import claim_queries as sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.settle import success_update
 from rowlock.store.jobs.version_sets import ensure_stored
-from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimResult, Peek, Source, at_most, claim_order
+from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimResult, Peek, Source, claim_order
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -30,11 +31,11 @@ def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
     return Peek(due=bool(due), wait=wait, limited=LIMITED in due)
 
 
-def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None = None) -> list[Claimed]:
+def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: Admit = Admit.ALL) -> list[Claimed]:
     """Take ownership of at most `limit` due jobs, in claim order: priority, run_at, id.
 
-    The same step increments `attempt`. Locked rows are skipped. `suspects` is the max number of jobs whose previous
-    attempt crashed, or None for no limit.
+    The same step increments `attempt`. Locked rows are skipped. Of the jobs whose previous attempt crashed, only
+    `suspects` are taken.
     """
     if not source.versions or limit < 1:
         return []
@@ -42,7 +43,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
 
 
 def settle_and_claim(
-    conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None, successes: Sequence[Settlement]
+    conn: Connection, db: SqlContext, source: Source, limit: int, suspects: Admit, successes: Sequence[Settlement]
 ) -> ClaimResult:
     """Claim jobs and settle `successes` in one commit. The successes must have no result to store.
 
@@ -53,37 +54,36 @@ def settle_and_claim(
     if db.dialect.claims_in_one_statement:
         return db.dialect.claim(conn, db, source, limit, suspects, update)
     # Read before BEGIN: with nothing to do, SQLite's write lock isn't needed.
-    candidates = read_front(conn, db, source, {READY: limit}, skip_suspects=suspects == 0)
+    candidates = read_front(conn, db, source, {READY: limit}, suspects=suspects)
     with db.transaction(conn) if candidates else nullcontext():
         claimed = _claim_candidates(conn, db, source, candidates, limit, suspects)
         return ClaimResult(claimed, db.dialect.fenced_update(conn, db, *update) if update else set())
 
 
 def _claim_candidates(
-    conn: Connection, db: SqlContext, source: Source, candidates: list[Candidate], limit: int, suspects: int | None
+    conn: Connection, db: SqlContext, source: Source, candidates: list[Candidate], limit: int, suspects: Admit
 ) -> list[Claimed]:
     """Claim the candidates. If other workers took or locked some, read more to fill the limit."""
     claimed, tried, window = list[Claimed](), set[int](), limit
     while True:
         untried = [each for each in candidates if each.id not in tried]
-        if chosen := at_most(suspects, untried, lambda each: each.suspect):
+        if chosen := suspects.among(untried, lambda each: each.suspect):
             taken = db.dialect.take(conn, db, source, chosen, limit - len(claimed))
             claimed += taken
-            if suspects:
-                suspects -= sum(record.suspect for record in taken)
+            suspects = suspects.after(record.suspect for record in taken)
             tried.update(each.id for each in chosen)
         if len(claimed) == limit or len(candidates) < window:
             break
         window *= 4
-        candidates = read_front(conn, db, source, {READY: window}, skip_suspects=suspects == 0)
+        candidates = read_front(conn, db, source, {READY: window}, suspects=suspects)
     return sorted(claimed, key=claim_order)
 
 
 def read_front(
-    conn: Connection, db: SqlContext, source: Source, limits: Mapping[str, int], *, skip_suspects: bool
+    conn: Connection, db: SqlContext, source: Source, limits: Mapping[str, int], *, suspects: Admit
 ) -> list[Candidate]:
     """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
-    statement = sql.candidates(len(limits), db.dialect.due_hint, db.dialect.scan_now(db), skip_suspects=skip_suspects)
+    statement = sql.candidates(len(limits), db.dialect.due_hint, db.dialect.scan_now(db), suspects=suspects)
     params = sql.parameters(db, source, limits) | {f"limit{n}": limit for n, limit in enumerate(limits.values())}
     by_key: dict[str, list[Candidate]] = {}
     for row in fetch(conn, statement, params):
@@ -92,18 +92,16 @@ def read_front(
     for key, rows in by_key.items():
         due = [row for row in rows if row.is_due]
         if len(due) < len(rows) == limits[key]:  # future jobs may hide due jobs of a lower priority
-            due = _read_by_priority(conn, db, source, key, limits[key], skip_suspects=skip_suspects)
+            due = _read_by_priority(conn, db, source, key, limits[key], suspects=suspects)
         front += due
     return sorted(front, key=claim_order)
 
 
 def _read_by_priority(
-    conn: Connection, db: SqlContext, source: Source, wait_key: str, limit: int, *, skip_suspects: bool
+    conn: Connection, db: SqlContext, source: Source, wait_key: str, limit: int, *, suspects: Admit
 ) -> list[Candidate]:
     dialect, due = db.dialect, list[Candidate]()
-    statement = sql.candidates(
-        1, dialect.due_hint, dialect.scan_now(db), skip_suspects=skip_suspects, one_priority=True
-    )
+    statement = sql.candidates(1, dialect.due_hint, dialect.scan_now(db), suspects=suspects, one_priority=True)
     priority = sql.BEFORE_ALL
     while len(due) < limit:
         levels = list(dialect.levels(conn, db, source, [wait_key], priority))

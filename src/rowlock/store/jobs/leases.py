@@ -10,6 +10,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.settlement import Settlement
+from rowlock.model.suspects import Admit
 from rowlock.store.jobs import limited
 from rowlock.store.jobs.claim import claim, peek, settle_and_claim
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
@@ -56,19 +57,18 @@ class JobLeases:
         return Peek(seen.due or parked.due, min(waits, default=None), parked.due)
 
     def settle_and_claim(
-        self, conn: Connection, db: SqlContext, limit: int, suspects: int | None, successes: Sequence[Settlement]
+        self, conn: Connection, db: SqlContext, limit: int, suspects: Admit, successes: Sequence[Settlement]
     ) -> ClaimResult:
         """Claim jobs without a lock or a limit, and settle `successes` with the same commit."""
         return settle_and_claim(conn, db, self.source, limit, suspects, successes)
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
-        """Claim at most `limit` due jobs, including at most `skip.suspects` whose last attempt crashed."""
+        """Claim at most `limit` due jobs, and of those whose last attempt crashed only `skip.suspects`."""
         if not skip.limited:
             return claim(conn, db, self.source, limit, skip.suspects)
         db.resume_wait_list_polls(self.source.queue)
-        records, suspects = limited.claim(conn, db, self.source, limit, skip.suspects), skip.suspects
-        if suspects and any(record.suspect for record in records):
-            suspects = 0
+        records = limited.claim(conn, db, self.source, limit, skip.suspects)
+        suspects = skip.suspects.after(record.suspect for record in records)
         if conn.invalidated:
             return records
         try:

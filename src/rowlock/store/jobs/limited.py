@@ -15,6 +15,7 @@ from sqlalchemy import select
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
+from rowlock.model.suspects import Admit
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
@@ -55,7 +56,7 @@ def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
     return Peek(due=False, wait=min(waits, default=None), limited=True)
 
 
-def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
+def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: Admit) -> list[Claimed]:
     """Among the next `limit` jobs that can start, claim those with a lock or a limit."""
     if not source.versions or monotonic() < db.skip_limit_lock_until:
         return []
@@ -87,7 +88,7 @@ class _Choice(NamedTuple):
 class _Claim:
     """One claim under the limit lock."""
 
-    def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: int | None) -> None:
+    def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: Admit) -> None:
         self._conn, self._db, self._source, self._suspects = conn, db, source, suspects
         self._capacity = Capacity(conn, db)
         self._lists = WaitLists(conn, db, source, self._capacity)
@@ -107,7 +108,7 @@ class _Claim:
                 if (left := self._capacity.left(each.lock_name, each.limit_name))
             }
             limits = {READY: wanted, LIMITED: window, **parked}
-            front = read_front(self._conn, self._db, self._source, limits, skip_suspects=self._suspects == 0)
+            front = read_front(self._conn, self._db, self._source, limits, suspects=self._suspects)
             for wait_key in parked.keys() - {each.wait_key for each in front}:
                 delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
             unparked = [each for each in front if each.wait_key == LIMITED]
@@ -142,7 +143,7 @@ class _Claim:
         for each in front:
             if len(chosen) + plain >= limit:
                 break
-            if each.id in self._locked or (each.suspect and self._suspects == 0):
+            if each.id in self._locked or each.suspect > self._suspects.max_suspicion:
                 continue
             if each.wait_key == READY:
                 plain += 1
@@ -156,8 +157,7 @@ class _Claim:
                 if each.wait_key == LIMITED:
                     blocked.append(each)
                 continue
-            if each.suspect and self._suspects:
-                self._suspects -= 1
+            self._suspects = self._suspects.after([each.suspect])
         return _Choice(chosen, blocked, [], plain)
 
     def _take(self, chosen: Sequence[Candidate]) -> list[Claimed]:

@@ -10,11 +10,12 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.suspects import Suspicion, suspicion
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, save
-from rowlock.store.types import Rescued
+from rowlock.store.failed_attempts import LOST, lost_before, save
+from rowlock.store.types import ISOLATE, Rescued
 from rowlock.store.workers import write_end
 
 if TYPE_CHECKING:
@@ -27,8 +28,8 @@ def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool 
     """Requeue running jobs whose lease has expired, or mark them dead if they have no attempts left.
 
     Any worker can rescue any job. The token is cleared, so the previous owner can't mistake this for its own
-    settlement. A NULL token also marks the job as a crash suspect. Pass `crashed=False` to skip that mark after an
-    outage, which can expire the leases of healthy workers.
+    settlement. A NULL token also marks the job as a crash suspect, and `ISOLATE` as one that runs apart from the
+    others. Pass `crashed=False` to skip these marks after an outage, which can expire the leases of healthy workers.
     """
     expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"
     for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease_expires_at", limit):
@@ -37,12 +38,25 @@ def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool 
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
             back = [row for row in rows if row.attempt < row.max_attempts]
             dead = [row for row in rows if row.attempt >= row.max_attempts]
-            _move(conn, db, back, State.PENDING, None, mark="NULL" if crashed else "''")
+            isolated = _to_isolate(conn, back) if crashed else []
+            others = [row for row in back if row not in isolated]
+            _move(conn, db, isolated, State.PENDING, None, mark=f"'{ISOLATE}'")
+            _move(conn, db, others, State.PENDING, None, mark="NULL" if crashed else "''")
             _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
             save(conn, db, [row.id for row in rows], LOST)
         if rows:
             return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
     return []
+
+
+def _to_isolate(conn: Connection, rows: list[Any]) -> list[Any]:
+    """Return the crashed jobs that must run apart from other suspects."""
+    before = lost_before(conn, [row.id for row in rows if row.attempt > 1])
+    return [
+        row
+        for row in rows
+        if suspicion(before[row.id] + 1, last_attempt=row.attempt + 1 >= row.max_attempts) is Suspicion.ISOLATED
+    ]
 
 
 def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
+from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext
 from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, SettleResult
 
@@ -74,8 +75,8 @@ class Skip:
 
     ids: set[Any] = field(default_factory=set[Any])
     mutex_keys: list[set[Values]] = field(default_factory=list[set[Values]])
-    suspects: int | None = None
-    """Max rows to claim whose previous attempt crashed. None means no limit."""
+    suspects: Admit = Admit.ALL
+    """The crash suspects that the claim may take."""
     limited: bool = False
     """Whether to also claim jobs with a lock or a limit."""
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
+from rowlock.model.suspects import Admit
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed
 from rowlock.worker import fault_points
@@ -188,12 +189,11 @@ class LeaseClaimer:
         sent, skip = monotonic(), self._skip()
         records: list[Claimed] = []
         isolation = self._slots.resources.isolation
-        skip = Skip(skip.ids, skip.mutex_keys, suspects=int(isolation.reserve()), limited=skip.limited)
+        skip = Skip(skip.ids, skip.mutex_keys, suspects=isolation.reserve(), limited=skip.limited)
         try:
             records = await self._send(source, limit, skip)
         finally:
-            if skip.suspects:
-                isolation.assign(next((record.token for record in records if record.suspect), None), self._slots.held)
+            isolation.assign(skip.suspects, records, self._slots.held)
             if writer is not None:
                 writer.hold(records[0].token if records else None)
         return self._slots.start_claimed(records, sent) if records else 0
@@ -242,7 +242,7 @@ class JobClaimer(LeaseClaimer):
         self.limited |= any(record.limited for record in records)
         return records
 
-    async def _settle_and_claim(self, limit: int, suspects: int | None) -> list[Claimed]:
+    async def _settle_and_claim(self, limit: int, suspects: Admit) -> list[Claimed]:
         records: list[Claimed] = []
         try:
             with self._settler.deferred_for_claim() as loan:

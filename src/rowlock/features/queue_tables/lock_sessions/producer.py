@@ -79,8 +79,7 @@ class LockClaimer:
             suspects.mark_interrupted(session)
             raise
         finally:
-            if session.isolated:
-                self._slots.resources.isolation.assign(records[0].token if records else None, self._slots.held)
+            self._slots.resources.isolation.assign(session.reserved, records, self._slots.held)
         if not records:
             connections.release(session)
             return 0

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.features.queue_tables.sql.lock_session import aopen_lock_session, open_lock_session
+from rowlock.model.suspects import Admit
 from rowlock.store import engines
 from rowlock.worker.threads import ThreadCall, Threads
 
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.handler_pool import Handlers
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.attempt import Attempt
-    from rowlock.worker.crash_isolation import CrashIsolation
 
 T = TypeVar("T")
 
@@ -37,8 +37,8 @@ class Session:
         self.ends: list[tuple[Attempt, Settlement]] = []
         """The settlements to write once every record has an outcome."""
         self.lost = False
-        self.isolated = False
-        """Whether this connection reserved the worker's only slot for a row suspected of causing a crash."""
+        self.reserved = Admit.NONE
+        """The claim's reservation in the worker's `CrashIsolation`."""
         self.since = monotonic()
         """The monotonic time of the checkout, when the connection was last known to work."""
 
@@ -50,11 +50,6 @@ class Session:
     def record_loss(self) -> None:
         """Record that one of the attempts has lost its lock."""
         self.lost = True
-
-    def isolate(self, isolation: CrashIsolation) -> bool:
-        """Reserve the worker's slot for a crash suspect. Return False if it is taken."""
-        self.isolated = isolation.reserve()
-        return self.isolated
 
     def renew(self) -> Session:
         """Return a new `Session` on the same connection."""

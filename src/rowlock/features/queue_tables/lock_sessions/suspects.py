@@ -1,14 +1,16 @@
-"""Isolate crash suspects: rows whose last attempt never ended. A process runs only one suspect at a time."""
+"""Count the starts of locked rows, and isolate crash suspects: rows whose last attempt never ended."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
 from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.model.suspects import Admit, suspicion
 from rowlock.store.types import Rescued
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class Suspects:
-    """A detector for rows that may have crashed a worker. If `enabled`, it runs such rows one at a time."""
+    """A detector for rows that may have crashed a worker. Unless `enabled`, it only claims."""
 
     def __init__(
         self,
@@ -47,44 +49,65 @@ class Suspects:
         connections.on_outage(self.mark_interrupted)
 
     async def take(self, session: Session) -> list[Claimed]:
-        """Claim rows and log their starts. A row suspected of crashing a worker is always returned alone."""
+        """Claim rows and log their starts. A crash suspect is always returned alone.
+
+        A start is counted only when it is certain. Otherwise a crash would count against a row that never ran.
+        """
         held, connections, singly = session.held, self._connections, False
         while True:
-            skip, size = self._skip(), 1 if singly else (self._slots.batch_size or 1)
+            held.forget_starts()
+            skip, size = replace(self._skip(), suspects=Admit.ONE), 1 if singly else (self._slots.batch_size or 1)
             records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
-            crashes = await self._crashes(session, records) if records and self._enabled else dict[Any, int]()
-            suspects = [id_ for id_, times in crashes.items() if times]
-            if not suspects:
+            if not records or not self._enabled:
+                return records
+            first = records[0]
+            crashes = 0 if held.form.counted else await self._most_crashes(records)
+            level = first.suspect or suspicion(crashes, last_attempt=crashes + 1 >= first.max_attempts)
+            if not level:
+                await self._log_starts(session, records)
                 return records
             singly = len(records) > 1
-            used_up = not singly and crashes[suspects[0]] >= records[0].max_attempts
+            used_up = not singly and crashes >= first.max_attempts
             outage_grace_s = connections.outage_grace_s
             if used_up and not outage_grace_s:
                 await self._give_up(session, records)
                 continue
-            if not singly and not used_up and session.isolate(self._slots.resources.isolation):
-                return records
+            if not singly and not used_up and await self._admit(session, first.id, level):
+                await self._log_starts(session, records)
+                return [first._replace(suspect=level)]
             await connections.run(session, held.undo)
             if used_up:  # give other workers time to report an outage as the cause
                 await asyncio.sleep(outage_grace_s)
             elif not singly:
-                held.form.refuse(suspects[0], SKIP_SUSPECT_S)
+                held.form.refuse(first.id, SKIP_SUSPECT_S)
 
-    async def _crashes(self, session: Session, records: Sequence[Claimed]) -> Mapping[Any, int]:
-        held, db, source = session.held, self._slots.db, self._slots.queue
+    async def _most_crashes(self, records: Sequence[Claimed]) -> int:
+        """Return the highest number of unfinished starts among row-locked records."""
         ids = [record.id for record in records]
-        if held.form.counted:  # a first attempt needs no query
-            held.track_starts(source, held.before)
-            if all(each.attempt <= 1 for each in records):
-                return {}
-            return await self._connections.run(session, held.crashes)
-        held.track_starts(source, dict.fromkeys(ids, 0))
-        before = await self._health.query(db.arun(start_log.record_starts, source, ids))
+        starts = await self._health.query(self._slots.db.aread(start_log.counts, self._slots.queue, ids))
         # This process is alive, so its own unfinished starts weren't crashes.
         here = self._slots.here
-        crashes = {id_: max(0, n - (id_ in here or id_ in self._interrupted)) for id_, n in before.items()}
-        held.track_starts(source, crashes)
-        return crashes
+        return max([0, *(n - (id_ in here or id_ in self._interrupted) for id_, n in starts.items())])
+
+    async def _admit(self, session: Session, id_: Any, level: int) -> bool:
+        """Reserve a place for a suspect. Return False if it can't start now."""
+        isolation, held = self._slots.resources.isolation, session.held
+        session.reserved = isolation.reserve()
+        if level <= session.reserved.max_suspicion and (
+            not held.form.counted or await self._connections.run(session, lambda: held.count_start(id_))
+        ):
+            return True
+        isolation.assign(session.reserved, (), ())
+        session.reserved = Admit.NONE
+        return False
+
+    async def _log_starts(self, session: Session, records: Sequence[Claimed]) -> None:
+        source = self._slots.queue
+        session.held.track_starts(source)
+        if not session.held.form.counted:  # with advisory locks, the row's `attempt` counts its starts
+            await self._health.query(
+                self._slots.db.arun(start_log.record_starts, source, [each.id for each in records])
+            )
 
     async def _give_up(self, session: Session, records: list[Claimed]) -> None:
         """Mark records as dead after all their attempts were interrupted, most likely by crashes."""
@@ -94,6 +117,7 @@ class Suspects:
             )
             for each in records
         ]
+        session.held.track_starts(self._slots.queue)
         await self._connections.finish(session, dead)
         log.warning(
             "queue %r: gave up %d rows, because each of their attempts ended with a crash of the process or a lost "

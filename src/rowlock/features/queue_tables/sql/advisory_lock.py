@@ -23,6 +23,7 @@ from rowlock.features.queue_tables.sql.row_lock import LockedTable
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement
+from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Rescued, SettleResult
@@ -34,18 +35,23 @@ class AdvisoryLockedRows(LockedTable):
     counted = 1
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
-        """Lock at most `limit` due rows by their keys. Leave no transaction open."""
+        """Lock at most `limit` due rows by their keys. Leave no transaction open.
+
+        With `Admit.ONE`, a crash suspect is returned alone, and only `count_start` increments its `attempt`.
+        """
         claimed: list[Claimed] = []
         for candidate in candidates.candidates(conn, db, self.queue, self.queue.without_refused(skip), more=limit):
-            record = self._take(conn, db, candidate)
+            record = self._take(conn, db, candidate, skip.suspects, is_first=not claimed)
             if record is not None:
                 claimed.append(record)
-                if len(claimed) >= limit:
+                if (record.suspect and skip.suspects is Admit.ONE) or len(claimed) >= limit:
                     break
         conn.commit()
         return claimed
 
-    def _take(self, conn: Connection, db: SqlContext, candidate: Candidate) -> Claimed | None:
+    def _take(
+        self, conn: Connection, db: SqlContext, candidate: Candidate, suspects: Admit, *, is_first: bool
+    ) -> Claimed | None:
         queue = self.queue
         keys = keys_of(queue, candidate)
         if not self._try_all(conn, db, keys):
@@ -59,13 +65,21 @@ class AdvisoryLockedRows(LockedTable):
             .with_for_update(skip_locked=True)
         )
         rows = candidates.read(conn, queue, statement)
-        if not rows or not self._count(conn, db, candidate.id):
+        attempts = {row.rl_id: candidates.attempt_of(queue, row) for row in rows}
+        level = start_log.suspicions(conn, db, queue.name, attempts, queue.subscription.max_attempts).get(candidate.id)
+        if level is None or not (is_first if level and suspects is Admit.ONE else self._count(conn, db, candidate.id)):
             conn.rollback()
             free_last(conn, db, len(keys))
             return None
         now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
         conn.commit()
-        return claimed_of(conn, queue, rows[0], secrets.token_hex(16), now, keys[0])
+        return claimed_of(conn, queue, rows[0], secrets.token_hex(16), now, keys[0])._replace(suspect=level)
+
+    def count_start(self, conn: Connection, db: SqlContext, id_: Any) -> bool:
+        """Increment the `attempt` of a claimed suspect. Return False if its row is gone, locked or rejects that."""
+        queue = self.queue
+        statement = sa.select(queue.id).where(candidates.by_ids_where(db, queue, [id_], queue.open))
+        return bool(conn.execute(statement.with_for_update(skip_locked=True)).all()) and self._count(conn, db, id_)
 
     def _count(self, conn: Connection, db: SqlContext, id_: Any) -> bool:
         """Increment the row's `attempt`. If the update is rejected, skip the row for a while and return False."""
@@ -104,10 +118,6 @@ class AdvisoryLockedRows(LockedTable):
             SettleResult.SETTLED if each.id in locked else SettleResult.BUSY if each.id in busy else SettleResult.LOST
             for each in settlements
         ]
-
-    def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> dict[Any, int]:
-        """Return how many earlier attempts of each record never ended."""
-        return start_log.crashes(conn, self.queue.name, {record.id: record.attempt for record in records})
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, one by one.

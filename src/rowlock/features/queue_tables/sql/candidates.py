@@ -19,6 +19,7 @@ from rowlock.features.queue_tables.sql.due_index import Span
 from rowlock.features.queue_tables.sql.fifo import first_of_group
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware
+from rowlock.model.suspects import Suspicion
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.sessions.protocols import NO_CAP, Skip, Values
 from rowlock.store.types import Claimed, Peek
@@ -100,7 +101,7 @@ def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip
         statement = sa.select(*queue.columns).where(*due(db, queue), *others).order_by(*queue.order)
         return statement.limit(_literal(limit)).with_for_update(skip_locked=True)
 
-    compiled = queue.statements.get(conn, ("claim", limit, len(named), skip.suspects == 0), make)
+    compiled = queue.statements.get(conn, ("claim", limit, len(named), skip.suspects.max_suspicion), make)
     if compiled is None:
         return None
     began = monotonic()
@@ -206,13 +207,15 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
 
 
 def _skip_suspects(queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
-    if skip.suspects == 0 and queue.suspect is not None:
-        yield sa.not_(queue.suspect)
+    if queue.suspicion is not None:
+        yield from (
+            queue.suspicion != _literal(level.value) for level in Suspicion if level > skip.suspects.max_suspicion
+        )
 
 
-def is_suspect(row: Any) -> bool:
-    """Return whether the row is a crash suspect: its columns show that its last attempt never finished."""
-    return bool(getattr(row, "rl_suspect", False))
+def suspicion_of(row: Any) -> int:
+    """Return the `Suspicion` that the row's columns show."""
+    return getattr(row, "rl_suspect", 0)
 
 
 def by_ids_where(
@@ -333,5 +336,5 @@ def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: A
         lease_ms=queue.timing.lease_ms,
         cancelled=False,
         waited=waited,
-        suspect=is_suspect(row),
+        suspect=suspicion_of(row),
     )

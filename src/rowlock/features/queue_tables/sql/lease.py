@@ -20,10 +20,11 @@ from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware, rounded_up
 from rowlock.model.settlement import Settlement
+from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult, at_most
+from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult
 
 
 class _LeaseIdentity(NamedTuple):
@@ -59,9 +60,11 @@ class LeasedRows:
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with guarded(conn, db) as guards, unit(conn, db):
-            rows = at_most(skip.suspects, lock_rows(conn, db, self.queue, limit, skip, guards), candidates.is_suspect)
-            if skip.suspects and self.queue.subscription.batch_size:  # a row that may crash the process runs alone
-                rows = [row for row in rows if candidates.is_suspect(row)] or rows
+            rows = skip.suspects.among(lock_rows(conn, db, self.queue, limit, skip, guards), candidates.suspicion_of)
+            if (
+                skip.suspects is Admit.ONE and self.queue.subscription.batch_size
+            ):  # a row that may crash the process runs alone
+                rows = [row for row in rows if candidates.suspicion_of(row)] or rows
             if not rows:
                 return []
             now = candidates.now_of(conn, db, rows)

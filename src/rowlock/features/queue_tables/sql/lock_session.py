@@ -50,8 +50,6 @@ class LockSession(HandlerTransaction):
         """The records that this connection has locked, by id."""
         self.source: str | None = None
         """The source name in `start_log`, or None if starts aren't logged."""
-        self.before: Mapping[Any, int] = {}
-        """The number of earlier unfinished starts of each record."""
         self.committed = False
         self.broken = False
         """Whether the session can't be reused. It may already have lost its locks."""
@@ -61,13 +59,13 @@ class LockSession(HandlerTransaction):
         self._users = 0
         self._given_up = False
 
-    def track_starts(self, source: str, before: Mapping[Any, int]) -> None:
-        """Make settlements update `start_log`. `before` counts each record's earlier unfinished starts."""
-        self.source, self.before = source, before
+    def track_starts(self, source: str) -> None:
+        """Make settlements update `start_log`."""
+        self.source = source
 
     def forget_starts(self) -> None:
         """Stop tracking the previous claim's starts."""
-        self.source, self.before = None, {}
+        self.source = None
 
     def prevent_reuse(self) -> None:
         """Have the connection closed instead of reused, because its state is unknown."""
@@ -122,7 +120,7 @@ class LockSession(HandlerTransaction):
 
     def inherit(self, other: LockSession) -> None:
         """Take over another session's records, in order to settle them."""
-        self.records, self.source, self.before = other.records, other.source, other.before
+        self.records, self.source = other.records, other.source
 
     def relock_and_settle(self, settlements: Sequence[Settlement], *, wait: bool = False) -> list[SettleResult]:
         """Lock and settle released records one by one, unless another worker has claimed them since.
@@ -193,26 +191,18 @@ class LockSession(HandlerTransaction):
 
     # --- records that may crash their process --------------------------------------------------------------
 
-    def crashes(self) -> Mapping[Any, int]:
-        """Return each record's number of unfinished earlier attempts. Only for advisory locks."""
+    def count_start(self, id_: Any) -> bool:
+        """Count the attempt of a claimed crash suspect. Return False if it can't start."""
         self._require_same()
         with self._joined():
-            found: Mapping[Any, int] = self.form.crashes(self.sync, self.db, list(self.records.values()))
+            if not self.form.count_start(self.sync, self.db, id_):
+                return False
         self.sync.commit()
-        return found
+        return True
 
     def undo(self) -> None:
-        """Release records that weren't started, so that this attempt doesn't count."""
+        """Release records whose starts weren't counted."""
         self.sync.rollback()
-        if self.form.counted:
-            back = (
-                Settlement(each.id, each.token, State.PENDING, "interrupted", refund=True)
-                for each in self.records.values()
-            )
-            self.finish_with(list(back))
-        elif self.source is not None:
-            start_log.undo_starts(self.sync, self.source, self.before)
-            self.sync.commit()
         self.release_keys()
 
     # --- the handler's transaction ----------------------------------------------------------------------------

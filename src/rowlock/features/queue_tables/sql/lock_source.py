@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 from sqlalchemy.engine import Connection
@@ -24,8 +24,8 @@ class LockSource(RecordSource, Protocol):
         """Lock released records again. Return the ids that no other worker has claimed since."""
         ...
 
-    def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> Mapping[Any, int]:
-        """Return each record's number of unfinished earlier attempts. Only for advisory locks."""
+    def count_start(self, conn: Connection, db: SqlContext, id_: Any, /) -> bool:
+        """Count the attempt of a claimed crash suspect. Return False if it can't start."""
         ...
 
     def refuse(self, id_: Any, seconds: float) -> None:

@@ -58,9 +58,9 @@ class LockedTable:
         """Skip a row for a while, for example because the table rejected its update."""
         self.queue.delays.add(id_, seconds)
 
-    def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> dict[Any, int]:
-        """Return an empty dict. With row locks, `start_log.record_starts` detects crashes instead."""
-        return {}
+    def count_start(self, conn: Connection, db: SqlContext, id_: Any) -> bool:
+        """Return True. With row locks, `start_log.record_starts` counts a start instead."""
+        return True
 
 
 class RowLockedRows(LockedTable):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
@@ -17,9 +17,10 @@ from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
+from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Peek, Rescued, SettleResult, at_most
+from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
 
 SKIP_SUSPECT_S = 0.25
 """How long a crash suspect is skipped while another suspect runs."""
@@ -46,7 +47,7 @@ class ProcessLockedRows:
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with unit(conn, db):
             rows = candidates.lock_due(conn, db, self.queue, limit, skip, admits=self._admits)
-            rows, suspects = self._limit_suspects(conn, rows, skip)
+            rows, suspects = self._limit_suspects(conn, db, rows, skip)
             changes = settle.claim_changes(self.queue)
             if rows and changes:
                 ids = [row.rl_id for row in rows]
@@ -56,24 +57,26 @@ class ProcessLockedRows:
         records = [
             claimed_of(conn, self.queue, row, secrets.token_hex(16), now, key_of(self.queue, row)) for row in rows
         ]
-        records = [record._replace(suspect=record.id in suspects) for record in records]
+        records = [record._replace(suspect=suspects[record.id]) for record in records]
         for record in records:
             if record.key is not None:
                 self._keys.take(record.key, record.token)
         return records
 
-    def _limit_suspects(self, conn: Connection, rows: list[Any], skip: Skip) -> tuple[list[Any], Collection[Any]]:
-        """Return the rows that may run now, and the ids of crash suspects. Briefly delay suspects over the limit."""
+    def _limit_suspects(
+        self, conn: Connection, db: SqlContext, rows: list[Any], skip: Skip
+    ) -> tuple[list[Any], Mapping[Any, int]]:
+        """Return the rows that may run now, and each row's `Suspicion`. Briefly delay the suspects that may not."""
         queue = self.queue
-        if queue.subscription.max_attempts is None or skip.suspects is None:
-            return rows, ()
-        suspects = start_log.crashes(conn, queue.name, {row.rl_id: candidates.attempt_of(queue, row) for row in rows})
-        kept = at_most(skip.suspects, rows, lambda row: row.rl_id in suspects)
-        if queue.subscription.batch_size:
-            kept = [row for row in kept if row.rl_id in suspects] or kept
-        for id_ in suspects.keys() - {row.rl_id for row in kept}:
-            queue.delays.add(id_, SKIP_SUSPECT_S)
-        return kept, suspects
+        attempts = {row.rl_id: candidates.attempt_of(queue, row) for row in rows}
+        levels = start_log.suspicions(conn, db, queue.name, attempts, queue.subscription.max_attempts)
+        kept = skip.suspects.among(rows, lambda row: levels[row.rl_id])
+        if skip.suspects is Admit.ONE and queue.subscription.batch_size:  # a row that may crash the process runs alone
+            kept = [row for row in kept if levels[row.rl_id]] or kept
+        for id_ in levels.keys() - {row.rl_id for row in kept}:
+            if levels[id_]:
+                queue.delays.add(id_, SKIP_SUSPECT_S)
+        return kept, levels
 
     def _admits(self, candidate: candidates.Candidate) -> bool:
         """Whether no running record has this row's key, in any queue or table."""

@@ -14,21 +14,21 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.settlement import Settlement, State
+from rowlock.model.suspects import Suspicion, suspicion
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest
 
 SHOWN = 255
 
 
-def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[Any]) -> dict[Any, int]:
-    """Log a start for these records. Return each one's number of earlier unfinished starts."""
+def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[Any]) -> None:
+    """Log a start for these records."""
     places = {id_: _place(source, id_) for id_ in ids}
     rows = [
         {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
         for id_, place in sorted(places.items(), key=lambda each: each[1])
     ]
-    before = table_dialect(db).note_starts(conn, db, rows)
-    return {id_: before[place] for id_, place in places.items()}
+    table_dialect(db).note_starts(conn, db, rows)
 
 
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
@@ -44,17 +44,28 @@ def undo_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
         _run(conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
 
 
-def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[Any, int]:
-    """Return each record's number of unfinished earlier attempts. Only for advisory locks."""
-    before = {id_: attempt - 1 for id_, attempt in attempts.items() if attempt > 1}
-    if not before:
+def counts(conn: Connection, _db: SqlContext, source: str, ids: Collection[Any]) -> dict[Any, int]:
+    """Return the count of each record that has an entry."""
+    if not ids:
         return {}
-    places = {_place(source, id_): id_ for id_ in before}
+    places = {_place(source, id_): id_ for id_ in ids}
     values = {f"place{n}": place for n, place in enumerate(sorted(places))}
     named = ", ".join(f":{name}" for name in values)
     found = conn.execute(text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})"), values)
-    ended = {places[row.place]: row.starts for row in found}
-    return {id_: tried - ended.get(id_, 0) for id_, tried in before.items() if tried > ended.get(id_, 0)}
+    return {places[row.place]: row.starts for row in found}
+
+
+def suspicions(
+    conn: Connection, db: SqlContext, source: str, attempts: Mapping[Any, int], max_attempts: int | None
+) -> dict[Any, Suspicion]:
+    """Return the `Suspicion` of each record, given the number of its next attempt. Only for advisory locks."""
+    if max_attempts is None:
+        return dict.fromkeys(attempts, Suspicion.NONE)
+    ended = counts(conn, db, source, [id_ for id_, attempt in attempts.items() if attempt > 1])
+    return {
+        id_: suspicion(max(0, attempt - 1 - ended.get(id_, 0)), last_attempt=attempt >= max_attempts)
+        for id_, attempt in attempts.items()
+    }
 
 
 def note_ends(conn: Connection, db: SqlContext, source: str, settlements: Sequence[Settlement]) -> None:

@@ -25,6 +25,7 @@ from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
 from rowlock.model.columns import underlying_type
+from rowlock.model.suspects import Suspicion
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
@@ -154,15 +155,22 @@ class TableQueue:
         )
 
     @cached_property
-    def suspect(self) -> ColumnElement[bool] | None:
-        """The condition for crash suspects: rows with an earlier attempt whose lease was never cleared.
+    def suspicion(self) -> ColumnElement[int] | None:
+        """A row's `Suspicion`. Suspects are rows with an earlier attempt whose lease was never cleared.
 
-        None if the table has no `lease` or `attempt` column, or if attempts are unlimited.
+        The table doesn't say how earlier attempts ended, so each counts as a crash. None if the table has no `lease`
+        or `attempt` column, or if attempts are unlimited.
         """
         lease, attempt, first = self.column("lease"), self.column("attempt"), self.description.attempt_from
-        if lease is None or attempt is None or self._has_attempts_left is None:
+        max_attempts = self.subscription.max_attempts
+        if lease is None or attempt is None or max_attempts is None:
             return None
-        return sa.and_(lease.is_not(None), sa.func.coalesce(attempt, first) > first)
+        none, shared, isolated = (sa.literal_column(str(level.value), sa.Integer) for level in Suspicion)
+        return sa.case(
+            (sa.or_(lease.is_(None), sa.func.coalesce(attempt, first) <= first), none),
+            (attempt >= first + min(2, max_attempts - 1), isolated),
+            else_=shared,
+        )
 
     @cached_property
     def order(self) -> tuple[ColumnElement[Any], ...]:
@@ -199,8 +207,8 @@ class TableQueue:
             column = self.column(role)
             selected.append((sa.null() if column is None else column).label(f"rl_{role}"))
         selected.append(self.clock.label("rl_now"))
-        if self.suspect is not None:  # as a number, because drivers' booleans would need a conversion
-            selected.append(sa.type_coerce(self.suspect, sa.Integer).label("rl_suspect"))
+        if self.suspicion is not None:
+            selected.append(self.suspicion.label("rl_suspect"))
         payload = self.column("payload")
         if payload is not None:
             selected.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.suspects import Admit
 from rowlock.store.dialects.base import fetch
 from rowlock.store.dialects.citus import queries as sql
 from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue, CitusTimeColumns
@@ -50,7 +51,7 @@ class Citus(PostgreSQL):
         db: DialectContext,
         source: Source,
         limit: int,
-        suspects: int | None,
+        suspects: Admit,
         also: FencedUpdate | None,
     ) -> ClaimResult:
         lock = postgresql.claim(self.now(db), suspects, sql.read_locked)
@@ -71,7 +72,7 @@ class Citus(PostgreSQL):
             return []
         locked = {
             "ids": [row.id for row in rows],
-            "suspects": [row.id for row in rows if row.suspect],
+            "suspects": [row.suspect for row in rows],
             "cancelled": [row.id for row in rows if row.cancelled],
             "locked_at": rows[0].now,
         }

@@ -30,7 +30,8 @@ UPDATE rowlock_job AS t
  WHERE t.id = ANY(CAST(:ids AS bigint[]))
 RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
           t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited,
-          t.id = ANY(CAST(:suspects AS bigint[])) AS suspect, t.id = ANY(CAST(:cancelled AS bigint[])) AS cancelled"""
+          (CAST(:suspects AS integer[]))[array_position(CAST(:ids AS bigint[]), t.id)] AS suspect,
+          t.id = ANY(CAST(:cancelled AS bigint[])) AS cancelled"""
 """Mark locked jobs as running."""
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import text
 
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future, unexpired
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, UNPARK, Records, Row
+from rowlock.store.types import IS_CANCELLED, PARAMETERS, SUSPICION, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
 """The index hint for every lookup by id.
@@ -44,7 +44,7 @@ def lock_due(in_ids: str, limit: int, now: str) -> str:
     """Build the SELECT that locks the given jobs if still due. It returns `attempt` already incremented."""
     return f"""
 SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt, t.max_attempts,
-       t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {IS_SUSPECT} AS suspect,
+       t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {SUSPICION} AS suspect,
        TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us
   FROM rowlock_job t {ID_HINT}
  WHERE t.id {in_ids} AND t.state = 'pending' AND t.run_at <= {now} AND t.attempt < t.max_attempts

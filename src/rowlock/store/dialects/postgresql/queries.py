@@ -10,8 +10,9 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import text
 
+from rowlock.model.suspects import Admit
 from rowlock.store.dialects.claim_queries import LEASE_MS, NOT_PAUSED, pending, runnable
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Records, Row
+from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, Records, Row
 
 _TYPES = {"instant": "timestamptz"}
 Ending = Callable[[str, str], str]
@@ -25,15 +26,15 @@ Ending = Callable[[str, str], str]
 
 
 @lru_cache(maxsize=16)
-def claim(now: str, suspects: int | None, end: Ending | None = None) -> str:
-    """Claim due jobs in claim order. `suspects` is the max number whose last attempt crashed, or None for no limit.
+def claim(now: str, suspects: Admit, end: Ending | None = None) -> str:
+    """Claim due jobs in claim order. Of the jobs whose last attempt crashed, take only `suspects`.
 
     The CTE `level` yields the first job of each priority, most urgent first. It is evaluated lazily up to the LIMIT, so
     no other rows are read or locked. An outer ORDER BY would lock rows of every priority.
     """
     ready, chosen = pending(f"'{READY}'"), "SELECT id FROM locked"
-    if suspects:
-        chosen = f"{chosen} WHERE NOT suspect UNION ALL ({chosen} WHERE suspect LIMIT {suspects})"
+    if suspects is Admit.ONE:
+        chosen = f"{chosen} WHERE suspect = 0 UNION ALL ({chosen} WHERE suspect > 0 LIMIT 1)"
     return f"""
 WITH RECURSIVE level AS (
   (SELECT t.priority, t.run_at FROM rowlock_job t
@@ -47,9 +48,9 @@ WITH RECURSIVE level AS (
       ORDER BY t.priority, t.run_at, t.id LIMIT 1) following),
 locked AS MATERIALIZED (
   SELECT due.* FROM level l CROSS JOIN LATERAL (
-     SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
+     SELECT t.id, {SUSPICION} AS suspect FROM rowlock_job t
       WHERE {ready} AND t.priority = l.priority
-        AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(now, skip_suspects=suspects == 0)}
+        AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(now, suspects=suspects)}
       ORDER BY t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED) due
    LIMIT :limit)
 {(end or _start)(chosen, now)}"""
@@ -60,7 +61,7 @@ def take(now: str, end: Ending | None = None) -> str:
     """Claim the given jobs that are still due."""
     return f"""
 WITH locked AS MATERIALIZED (
-  SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
+  SELECT t.id, {SUSPICION} AS suspect FROM rowlock_job t
    WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'pending' AND t.run_at <= {now} AND {runnable(now)}
    ORDER BY t.priority, t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED)
 {(end or _start)("SELECT id FROM locked", now)}"""
@@ -77,7 +78,8 @@ def _start(ids: str, now: str) -> str:
  WHERE t.id = ANY(ARRAY({ids}))
 RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
           t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited,
-          t.id = ANY(ARRAY(SELECT id FROM locked WHERE suspect)) AS suspect,
+          CASE WHEN t.id = ANY(ARRAY(SELECT id FROM locked WHERE suspect = 2)) THEN 2
+               WHEN t.id = ANY(ARRAY(SELECT id FROM locked WHERE suspect = 1)) THEN 1 ELSE 0 END AS suspect,
           {IS_CANCELLED} AS cancelled"""
 
 

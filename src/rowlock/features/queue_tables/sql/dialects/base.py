@@ -75,14 +75,14 @@ class TableDialect:
     def end_session(self, conn: Connection, id_: Any) -> None:
         """Kill a server session whose client disconnected, so that a running statement doesn't keep its locks."""
 
-    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
-        """Increment the start counts in `rowlock_row_start`. Return the previous counts by `place`, the primary key."""
+    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> None:
+        """Increment the start counts in `rowlock_row_start`."""
         values, params = starts_of(rows, db.dialect.now(db))
         statement = text(
             f"{STARTS} VALUES {values} ON CONFLICT (place) DO UPDATE"
-            " SET starts = rowlock_row_start.starts + 1, started_at = excluded.started_at RETURNING place, starts"
+            " SET starts = rowlock_row_start.starts + 1, started_at = excluded.started_at"
         )
-        return {row.place: row.starts - 1 for row in conn.execute(statement, params | db.now_params())}
+        conn.execute(statement, params | db.now_params())
 
 
 STARTS = "INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)"

@@ -13,7 +13,7 @@ from sqlalchemy.exc import OperationalError
 
 from rowlock.features.queue_tables.sql.dialects.base import STARTS, TableDialect, starts_of
 from rowlock.store.db import SqlContext
-from rowlock.store.dialects.base import Dialect, digest, fetch
+from rowlock.store.dialects.base import Dialect, digest
 
 NAME_LENGTH = 64
 """The max length of a lock name."""
@@ -66,19 +66,10 @@ class MySQLTables(TableDialect):
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
         return set(conn.exec_driver_sql(self._sessions()).scalars()) & set(ids)
 
-    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
+    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> None:
         values, params = starts_of(rows, db.dialect.now(db))
         again = f"ON DUPLICATE KEY UPDATE starts = starts + 1, started_at = {db.dialect.now(db)}"
-        changed = conn.execute(text(f"{STARTS} VALUES {values} {again}"), params | db.now_params()).rowcount
-        places = [row["place"] for row in rows]
-        if changed == len(rows):  # the server counts an insert once and an update twice
-            return dict.fromkeys(places, 0)
-        named = ", ".join(f":place{n}" for n in range(len(rows)))
-        found = text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})")
-        return {
-            row.place: row.starts - 1
-            for row in fetch(conn, found, {f"place{n}": each for n, each in enumerate(places)})
-        }
+        conn.execute(text(f"{STARTS} VALUES {values} {again}"), params | db.now_params())
 
 
 def lock_name(database: str, key: str) -> str:

@@ -1,0 +1,57 @@
+"""Crash suspects: records whose previous attempt died with its process, and may have caused the crash."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import Enum, IntEnum, auto
+from typing import TypeVar
+
+R = TypeVar("R")
+
+
+class Suspicion(IntEnum):
+    """How a record runs after a crash. Claim statements return these numbers."""
+
+    NONE = 0
+    SHARED = 1
+    """The record runs beside other suspects. Most records of a crashed worker are harmless."""
+    ISOLATED = 2
+    """The record runs apart from other suspects, so that the one to blame can't use up the others' attempts."""
+
+
+def suspicion(crashes: int, *, last_attempt: bool) -> Suspicion:
+    """Return how a record runs after this many crashes."""
+    if not crashes:
+        return Suspicion.NONE
+    return Suspicion.ISOLATED if crashes > 1 or last_attempt else Suspicion.SHARED
+
+
+class Admit(Enum):
+    """The suspects that a claim may take."""
+
+    NONE = auto()
+    SHARED = auto()
+    """Any number of suspects that don't need isolation."""
+    ONE = auto()
+    """One suspect of either kind."""
+    ALL = auto()
+
+    @property
+    def max_suspicion(self) -> Suspicion:
+        """The highest suspicion that the claim may take."""
+        return {Admit.NONE: Suspicion.NONE, Admit.SHARED: Suspicion.SHARED}.get(self, Suspicion.ISOLATED)
+
+    def after(self, taken: Iterable[int]) -> Admit:
+        """Return what the claim may still take, after it has taken records with these suspicions."""
+        return Admit.NONE if self is Admit.ONE and any(taken) else self
+
+    def among(self, records: Iterable[R], suspicion_of: Callable[[R], int]) -> list[R]:
+        """Return the records that the claim may take, in order."""
+        left, kept = self, list[R]()
+        for record in records:
+            if not (level := suspicion_of(record)):
+                kept.append(record)
+            elif level <= left.max_suspicion:
+                kept.append(record)
+                left = left.after([level])
+        return kept
