@@ -337,7 +337,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._declared.add_limit(read_limit(name, concurrency, rate, every, per))
 
     def schedule(
-        self, name: str, call: Call | ConfiguredJob[...], when: When, **options: Unpack[ScheduleOptions]
+        self,
+        name: str,
+        call: Call | ConfiguredJob[...],
+        when: When,
+        *,
+        aliases: Sequence[str] = (),
+        **options: Unpack[ScheduleOptions],
     ) -> None:
         """Declare a schedule with arguments: `app.schedule("eu-report", report.prepare("eu"), "0 6 * * *")`.
 
@@ -347,13 +353,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             name: The schedule's name, 1..1,024 bytes.
             call: A prepared call, or a job that needs no arguments. It can't have a delay, a batch or a debounce.
             when: A cron expression, a `Cron`, an `Every`, a timedelta, or a list of these.
-            **options: `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
+            aliases: The schedule's earlier names. It continues where they stopped, and no time runs under two names.
+            **options: `start_at`, `end_at`, `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
 
         Raises:
             DeclarationError: The name is taken, or the times or an option are invalid.
             EnqueueValueError: `call` is neither a prepared call nor a job, or lacks an argument.
         """
-        self._schedules.add(name, call, when, options, site_of(caller()))
+        self._schedules.add(name, aliases, call, when, options, site_of(caller()))
 
     def include(self, *groups: JobGroup | str) -> None:
         """Include groups of jobs, or the groups in modules. Including one again does nothing.

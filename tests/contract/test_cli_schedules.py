@@ -172,6 +172,18 @@ def test_put_show_and_delete(cli: Cli, seen: datetime) -> None:
     assert explained.out == "every 90 seconds\nMon 2027-03-01 00:01:30Z\n"
 
 
+@pytest.mark.databases("sqlite", reason="T14: the options are parsed without the database")
+def test_put_with_a_start_an_end_and_an_alias(cli: Cli, seen: datetime) -> None:
+    # contract: T14 T15
+    assert cli("schedules", "put", "old", "hourly", "1h").out == "old: created\n"
+    put = ("schedules", "put", "new", "hourly", "@daily", "--timezone", "Asia/Tokyo", "--alias", "old")
+    assert cli(*put, "--start-at", "2100-01-02", "--end-at", "2100-02-01T12:00Z").out == "new: replaced\n"
+    assert "start_at     2100-01-01 15:00:00Z\nend_at       2100-02-01 12:00:00Z" in cli("schedules", "show", "new").out
+    assert "--end-at 'soon' isn't a time" in cli(*put, "--end-at", "soon").sentence
+    cli(*put, "--end-at", "2020-01-01")
+    assert cli("schedules", "show", "new", "--json").json["state"] == "ended"
+
+
 def test_check_reports_an_invalid_cron_expression(cli: Cli, folder: Path) -> None:
     # contract: J6, T1
     (folder / "news.py").write_text(PROGRAM.replace("30 4 * * 1-5", "30 4 * * 1-8"))

@@ -414,6 +414,18 @@ MUTANTS: list[Mutant] = [
         (Change(f"{FEATURES}/schedules/resolver.py", " or is_changed(own, [row])", ""),),
     ),
     Mutant(
+        "schedule: runs are skipped although a live worker declares them",
+        ("sqlite",),
+        ("tests/contract/test_schedule_identity.py",),
+        (Change(f"{FEATURES}/schedules/dispatch.py", "row.fingerprint) not in live]", "row.fingerprint)]"),),
+    ),
+    Mutant(
+        "schedule: a run that was made under another name is still owed",
+        ("sqlite",),
+        ("tests/contract/test_schedule_identity.py",),
+        (Change(f"{FEATURES}/schedules/sql.py", " if time > other.cursor_at or time in owed", ""),),
+    ),
+    Mutant(
         "expiry: a claim takes an expired job",
         EVERY,
         ("tests/contract/test_expiry.py",),

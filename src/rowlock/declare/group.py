@@ -69,9 +69,10 @@ class JobOptions(DeclareOptions, ScheduleOptions, total=False):
     signature: Callable[..., Any] | None
     """A function whose signature `enqueue` uses, for when a decorator injects or converts arguments. Never called."""
     schedule: When | None
-    """A cron expression in UTC such as "0 9 * * MON-FRI", a `Cron`, an `Every`, a timedelta, or a list of these.
+    """A cron expression such as "0 9 * * MON-FRI", a `Cron`, an `Every`, a timedelta, or a list of these.
 
-    The job is enqueued at each of these times. All its parameters need defaults.
+    The job is enqueued at each of these times. All its parameters need defaults. A cron expression is in UTC, and in a
+    Django project in `TIME_ZONE`.
     """
     keep_result: Duration | None
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a string such as "1h"."""

@@ -244,7 +244,7 @@ schedule = Table(
     Column("fingerprint", String(64), nullable=False, server_default=text("''")),  # a hash of the declared times
     Column("cursor_at", Instant, nullable=False),  # all times up to this one are enqueued, skipped or in `backlog`
     Column("next_at", Instant),  # NULL while paused or suspended
-    Column("backlog", Text, nullable=False),  # runs that were due when the times were changed
+    Column("backlog", Text, nullable=False),  # runs that were due when the times changed or the declaration went
     Column("updated_at", Instant, nullable=False),
     Column("last_run_at", Instant),
     Column("max_job_id", BigInteger, info={"outlives_job": True}),  # an upper bound of the last run's id

@@ -26,12 +26,14 @@ class Plan(NamedTuple):
 
 def plan(schedule: Schedule, cursor: datetime, now: datetime, limit: int = MAX_RUNS) -> Plan:
     """Plan at most `limit` runs after `cursor` and up to `now`. The cursor never moves back."""
-    if now <= cursor:
-        return Plan([], cursor, schedule.next(cursor), 0)
-    due = [_due(schedule, trigger, cursor, now, limit + 1) for trigger in schedule.triggers]
+    after, until = schedule.narrow(cursor, now)
+    if until <= after:
+        return Plan([], max(cursor, now), schedule.next(cursor), 0)
+    due = [_due(schedule, trigger, after, until, now, limit + 1) for trigger in schedule.triggers]
     times = sorted(set(chain(*due)))
     end = times[limit - 1] if len(times) > limit else now
-    missed = sum(each.count(cursor, end) for each in schedule.triggers) - sum(time <= end for time in chain(*due))
+    scheduled = sum(each.count(after, min(end, until)) for each in schedule.triggers)
+    missed = scheduled - sum(time <= end for time in chain(*due))
     return Plan(times[:limit], end, schedule.next(end), missed)
 
 
@@ -56,11 +58,13 @@ def without_expired(planned: Plan, request: EnqueueRequest, now: datetime) -> Pl
     return planned._replace(times=kept, missed=planned.missed + len(planned.times) - len(kept))
 
 
-def _due(schedule: Schedule, trigger: Trigger, cursor: datetime, now: datetime, limit: int) -> list[datetime]:
+def _due(
+    schedule: Schedule, trigger: Trigger, after: datetime, until: datetime, now: datetime, limit: int
+) -> list[datetime]:
     policy = schedule.catch_up_of(trigger)
-    since = now - min(now - cursor, schedule.catch_up_max)
-    if policy == "all" and ((times := list(islice(trigger.between(since, now), limit))) or since == cursor):
+    since = now - min(now - after, schedule.catch_up_max)
+    if policy == "all" and ((times := list(islice(trigger.between(since, until), limit))) or since == after):
         return times
     # The newest missed run stays, however old it is. `catch_up_max` is only meant to prevent a flood.
-    latest = trigger.previous(now + timedelta.resolution)
-    return [latest] if latest > cursor and (policy != "none" or now - latest < MINUTE) else []
+    latest = trigger.previous(until + timedelta.resolution)
+    return [latest] if latest > after and (policy != "none" or now - latest < MINUTE) else []

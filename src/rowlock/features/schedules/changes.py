@@ -14,8 +14,8 @@ from rowlock.features.schedules.calls import encode_call
 from rowlock.features.schedules.catch_up import plan, with_backlog
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.resolver import is_changed, is_name_taken, rows_of
-from rowlock.features.schedules.schedule import decode_schedule
-from rowlock.features.schedules.sql import Row
+from rowlock.features.schedules.schedule import Schedule, decode_schedule
+from rowlock.features.schedules.sql import Fault, Row
 from rowlock.store.admin import audit
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
@@ -44,6 +44,23 @@ def _fill(conn: Connection, db: Database, definition: Definition, start: datetim
     sql.update(conn, [sql.id_of(name)], _columns(db, definition) | values | inherited)
 
 
+def _due(schedule: Schedule, row: Row, until: datetime) -> Sequence[datetime]:
+    """Return the runs that a row owes up to a time."""
+    return with_backlog(schedule, row.backlog_times, plan(schedule, row.cursor_at, until, MAX_BACKLOG)).times[
+        :MAX_BACKLOG
+    ]
+
+
+def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Sequence[Row]) -> None:
+    """Fill a new name's row from the rows of its earlier names."""
+    row = sql.furthest(aliases)
+    inherited = {name: getattr(row, name) for name in ("timing", "backlog", "last_run_at", "recent_ids")}
+    inherited["paused_at"] = next((each.paused_at for each in aliases if each.paused_at), None)
+    if row.backlog:
+        inherited["next_at"] = row.cursor_at
+    _fill(conn, db, definition, row.cursor_at, max_job_id=row.last_id, **inherited)
+
+
 def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequence[Row], *, catch_up: bool) -> None:
     """Replace a definition. New times apply from now on. With `catch_up`, runs that are already due are kept."""
     row, now = sql.furthest(rows), database_now(conn, db)
@@ -55,11 +72,9 @@ def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequ
         if old.fingerprint == definition.schedule.fingerprint:
             cursor, backlog = row.cursor_at, row.backlog_times
         else:
-            old = old.without_catch_up_max() if definition.job._strict else old
-            due = with_backlog(old, row.backlog_times, plan(old, row.cursor_at, now, MAX_BACKLOG))
-            backlog = due.times[:MAX_BACKLOG]
+            backlog = _due(old.without_catch_up_max() if definition.job._strict else old, row, now)
     next_at = None if paused else backlog[0] if backlog else definition.schedule.next(cursor)
-    values = {"cursor_at": cursor, "next_at": next_at, "backlog": " ".join(time.isoformat() for time in backlog)}
+    values = {"cursor_at": cursor, "next_at": next_at, "backlog": sql.backlog_of(backlog)}
     sql.update(conn, [each.id for each in rows], _columns(db, definition) | values | {"updated_at": now})
 
 
@@ -67,15 +82,23 @@ def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequ
 
 
 def put(conn: Connection, db: Database, definition: Definition) -> bool:
-    """Create or replace a run-time schedule. Return whether it is new."""
-    row = sql.lock_or_create(conn, db, definition.name)
-    if row is None:
+    """Create, replace or rename a run-time schedule. Return whether it is new."""
+    locked = {name: sql.lock_or_create(conn, db, name) for name in sorted(definition.names, key=sql.id_of)}
+    rows = [row for row in locked.values() if row]
+    if declared := next((row for row in rows if row.declared), None):
+        for name in [name for name, row in locked.items() if row is None]:  # the caller may still commit
+            sql.delete(conn, name, declared=False)
+        raise declared_error(declared.name)
+    if not rows:
         _fill(conn, db, definition, database_now(conn, db))
-    elif row.declared:
-        raise declared_error(row.name)
+    elif any(row.name != definition.name for row in rows):
+        _inherit(conn, db, definition, rows)
+        _redefine(conn, db, definition, sql.lock(conn, [definition.name]), catch_up=True)
     else:
-        _redefine(conn, db, definition, [row], catch_up=True)
-    return row is None
+        _redefine(conn, db, definition, rows, catch_up=True)
+    for alias in definition.names[1:]:
+        sql.delete(conn, alias, declared=False)
+    return not rows
 
 
 def delete(conn: Connection, db: Database, name: str, by: str | None) -> bool:
@@ -107,9 +130,7 @@ def create(conn: Connection, db: Database, definition: Definition, start: dateti
     if is_changed(definition, aliases) or sql.lock_or_create(conn, db, definition.name) is not None:
         return
     if aliases:
-        row = sql.furthest(aliases)
-        inherited = ("backlog", "last_run_at", "recent_ids", "paused_at")
-        _fill(conn, db, definition, row.cursor_at, **{name: getattr(row, name) for name in inherited})
+        _inherit(conn, db, definition, aliases)
     else:
         _fill(conn, db, definition, start or database_now(conn, db))
 
@@ -132,10 +153,33 @@ def register(
         elif each.name not in stored:
             with db.transaction(conn):
                 create(conn, db, each, start)
-        elif suspended := [row.name for row in rows if row.problem]:
-            with db.transaction(conn):
-                sql.reactivate(conn, sql.lock(conn, suspended, skip_locked=True))
+        elif any(row.problem or (row.job, row.timing) != (each.job.name, each.schedule.encode()) for row in rows):
+            _refresh(conn, db, each)
     return changed
+
+
+def _refresh(conn: Connection, db: Database, definition: Definition) -> None:
+    """Reactivate a declared schedule, and store its current job and options for workers that don't declare it."""
+    with db.transaction(conn):
+        rows = sql.lock(conn, definition.names, skip_locked=True)
+        if all(map(sql.ROW_FORMAT.is_readable, rows)) and not is_changed(definition, rows):
+            sql.reactivate(conn, [row for row in rows if row.problem])
+            sql.update(conn, [row.id for row in rows], _columns(db, definition))
+
+
+def skip(conn: Connection, row: Row, since: datetime, now: datetime) -> bool:
+    """Skip the runs after `since` of a schedule that nobody declares. Return False if its times are unreadable.
+
+    Runs before `since` fell into a downtime. They wait in the backlog, in case the schedule is declared again.
+    """
+    if (schedule := decode_schedule(row.timing)) is None:
+        return False
+    cursor = max(now, row.cursor_at)
+    values = {"cursor_at": cursor, "next_at": None, "problem": Fault.UNDECLARED.value}
+    if not row.paused_at:
+        values |= {"next_at": schedule.next(cursor), "backlog": sql.backlog_of(_due(schedule, row, since))}
+    sql.update(conn, [row.id], values)
+    return True
 
 
 def _take_over(conn: Connection, db: Database, definition: Definition, expected_rows: int) -> bool:

@@ -49,6 +49,14 @@ From = Annotated[
     ),
 ]
 Zone = Annotated[str, typer.Option("--timezone", metavar="NAME", help="The time zone, for example Europe/Berlin.")]
+OwnZone = Annotated[
+    str | None, typer.Option("--timezone", metavar="NAME", help="The time zone. By default UTC, or Django's TIME_ZONE.")
+]
+StartAt = Annotated[
+    str | None, typer.Option("--start-at", metavar="TIME", help="No run before this time. An interval counts from it.")
+]
+EndAt = Annotated[str | None, typer.Option("--end-at", metavar="TIME", help="No run after this time.")]
+Aliases = Annotated[list[str] | None, typer.Option("--alias", metavar="NAME", help="An earlier name to take over.")]
 CountOption = Annotated[int, typer.Option("--count", "-n", min=1, max=MAX_COUNT, help="How many runs to show.")]
 
 
@@ -70,8 +78,8 @@ def list_(
     """List schedules by name: their times, their last and next run, and how late that is.
 
     The state is one of: ok. New: no worker has seen it yet. Changed: the times in the code differ from the stored ones.
-    Paused: it enqueues no jobs until you resume it. Gone: this application no longer declares it. Broken: its job is
-    gone, or no longer takes the stored arguments.
+    Paused: it enqueues no jobs until you resume it. Ended: no run is left before its end. Gone: this application no
+    longer declares it. Broken: its job is gone, or no longer takes the stored arguments.
 
     \b
     Examples:
@@ -121,7 +129,10 @@ def put(
     app: Application = None,
     *,
     arguments: Arguments = "{}",
-    timezone: Zone = "UTC",
+    timezone: OwnZone = None,
+    start_at: StartAt = None,
+    end_at: EndAt = None,
+    alias: Aliases = None,
     catch_up: CatchUp = None,
     overlap: Overlap = None,
     database: DatabaseOption = None,
@@ -133,6 +144,7 @@ def put(
     Examples:
       rowlock schedules put digest:42 mail.digest "0 8 * * *" --arguments '{"user": 42}' --timezone Europe/Berlin
       rowlock schedules put poll feeds.poll 10s newsroom.main:app --overlap skip
+      rowlock schedules put bill:42 shop.bill 30d --start-at 2027-03-01T09:00 --end-at 2028-03-01
     """
     from rowlock.databases import pick
     from rowlock.errors import CorruptPayload
@@ -150,7 +162,10 @@ def put(
         if db.declared_name != target.database:
             raise CommandError(f"job {job!r} is in database {target.database!r}, not {db.name!r}; correct --database")
         call = Call(target, target._request(encoded, msgspec.json.decode(encoded)), {"schema": db.tenant})
-        created = loaded_app.schedules.put(name, call, _trigger(expr, timezone), **options)
+        trigger, zone = _trigger(expr, timezone), timezone or loaded_app._schedules.timezone()
+        options["start_at"] = start_at and _moment("--start-at", start_at, zone)
+        options["end_at"] = end_at and _moment("--end-at", end_at, zone)
+        created = loaded_app.schedules.put(name, call, trigger, aliases=alias or (), **options)
     output.answer(f"{name}: {'created' if created else 'replaced'}", {"name": name, "created": created}, json=json)
 
 
@@ -264,7 +279,8 @@ def explain(
       rowlock schedules explain "0 0 29 2 *" --from 2027-01-01 --count 3 --json
     """
     trigger = _trigger(expr, timezone)
-    words, times = trigger.describe(), list(islice(trigger.between(_moment(start, timezone)), count))
+    after = datetime.now(UTC) if start is None else _moment("--from", start, timezone)
+    words, times = trigger.describe(), list(islice(trigger.between(after), count))
     if json:
         output.document({"expression": expr, "timezone": timezone, "words": words, "next": times})
         return
@@ -274,13 +290,13 @@ def explain(
         output.line(f"{there} {output.instant(time)}")
 
 
-def _trigger(expr: str, timezone: str) -> Trigger:
+def _trigger(expr: str, timezone: str | None) -> Trigger:
     from rowlock.features.schedules.cron import Cron
     from rowlock.features.schedules.every import Every
 
     if (interval := parsed(expr.removeprefix("every "))) is None:
-        return Cron(expr, timezone=timezone)
-    if timezone != "UTC":
+        return Cron(expr) if timezone is None else Cron(expr, timezone)
+    if timezone not in (None, "UTC"):
         raise CommandError("an interval has no time zone; leave --timezone out, or give a cron expression")
     return Every(interval)
 
@@ -290,14 +306,12 @@ def _document(info: ScheduleInfo) -> dict[str, Any]:
     return fields | {"lag": info.lag.total_seconds()}
 
 
-def _moment(given: str | None, timezone: str) -> datetime:
-    if given is None:
-        return datetime.now(UTC)
+def _moment(option: str, given: str, timezone: str) -> datetime:
     try:
         moment = datetime.fromisoformat(given)
         return moment.replace(tzinfo=moment.tzinfo or ZoneInfo(timezone)).astimezone(UTC)
     except (ValueError, OverflowError):
-        raise CommandError(f"--from {given!r} isn't a time; write it as in 2027-03-01 or 2027-03-01T09:00") from None
+        raise CommandError(f"{option} {given!r} isn't a time; write it as in 2027-03-01 or 2027-03-01T09:00") from None
 
 
 def _cell(info: ScheduleInfo, column: str) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from itertools import islice, product
+from types import EllipsisType
 from typing import overload
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -35,10 +36,11 @@ class Cron:
     Months and weekdays also have names, as in `MON-FRI`. `L` is the last day of the month, `TUE#1` its first Tuesday,
     and `FRI#L` or `5L` its last Friday. The macros are `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly`.
 
-    Times are in UTC, or in `timezone`, for example "Europe/Berlin". On the day when its clock goes forward, a time that
-    is skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs only the
-    first time. If the minute or the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs
-    once in each hour that passes.
+    Times are in `timezone`, for example "Europe/Berlin". The default is UTC, but a Django project schedules such an
+    expression in its `TIME_ZONE`. On the day when the clock goes forward, a time that is skipped runs at the first
+    minute after the gap. When the clock goes back, a time that occurs twice runs only the first time. If the minute or
+    the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs once in each hour that
+    passes.
 
     Two crons are equal if they have the same zone and their fields match the same values. Raises `CronError` if the
     expression is invalid or never occurs, or the time zone is unknown.
@@ -48,6 +50,7 @@ class Cron:
         "_follows_elapsed_time",
         "_hours",
         "_minutes",
+        "_names_zone",
         "_parsed",
         "_zone",
         "fields",
@@ -56,7 +59,7 @@ class Cron:
         "timezone",
     )
 
-    def __init__(self, text: str, timezone: str = "UTC") -> None:
+    def __init__(self, text: str, timezone: str | EllipsisType = ...) -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
             raise CronError(f'cron is {shown(text)}, not a string; give five fields, for example "0 9 * * 1-5"')
         self.text = text
@@ -65,9 +68,10 @@ class Cron:
         """The values that each field matches, apart from `L` and `#`."""
         self._minutes, self._hours = sorted(self.fields[0]), sorted(self.fields[1])
         self._refuse_never()
-        self.timezone = timezone
+        self._names_zone = timezone is not ...
+        self.timezone = "UTC" if timezone is ... else timezone
         """The name of the time zone, "UTC" if none was given."""
-        self._zone = None if timezone == "UTC" else _zone_info(timezone)
+        self._zone = None if self.timezone == "UTC" else _zone_info(timezone)
         self._follows_elapsed_time = self._zone is not None and self._parsed.has_wildcard_time
         parsed = "\n".join(",".join(map(str, sorted(values))) for values in self.fields)
         if self._parsed.last_day or self._parsed.nth_weekdays:
@@ -92,6 +96,10 @@ class Cron:
     def describe(self) -> str:
         """Return an English description, for example "at 09:00 on Monday to Friday (UTC)"."""
         return describe(self._parsed, self.timezone)
+
+    def with_default_zone(self, timezone: str) -> Cron:
+        """Return the expression in `timezone`, unless it names a time zone. Raises `CronError` for an unknown one."""
+        return self if self._names_zone or timezone == "UTC" else Cron(self.text, timezone)
 
     def matches(self, minute: datetime) -> bool:
         """Return whether `minute`, an aware datetime, matches. Its seconds are ignored.

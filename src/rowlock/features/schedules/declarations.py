@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
 from rowlock.errors import DeclarationError
@@ -20,7 +20,7 @@ class Definition:
     """A named schedule and the call that it enqueues."""
 
     names: tuple[str, ...]
-    """The name, then the aliases of a renamed job."""
+    """The name, then the earlier names."""
     job: Job[Any, Any]
     schedule: Schedule
     call: Callable[[], Call]
@@ -33,6 +33,17 @@ class Definition:
         return self.names[0]
 
 
+def checked_names(name: str, aliases: object, *, where: str) -> tuple[str, ...]:
+    """Return a schedule's name, followed by its earlier names. Raises `DeclarationError`."""
+    if not isinstance(aliases, list | tuple):
+        raise DeclarationError(f'{where}: aliases is {shown(aliases)}; give a list of names, for example ["old-name"]')
+    given = cast("Sequence[object]", aliases)
+    names = (name, *(check_text(each, what=f"{where}: an alias", high=KEY_BYTES) for each in given))
+    if len(set(names)) < len(names):
+        raise DeclarationError(f"{where}: an alias repeats the schedule's name or another alias; remove it")
+    return names
+
+
 class DeclaredSchedules:
     """The schedules that an application declares, and its `schedule_changes` policy."""
 
@@ -40,18 +51,25 @@ class DeclaredSchedules:
         if changes not in ("refuse", "follow"):
             raise DeclarationError(f'App: schedule_changes is {shown(changes)}; it must be "refuse" or "follow"')
         self.follow = changes == "follow"
+        self.timezone: Callable[[], str] = lambda: "UTC"
+        """Returns the time zone of cron expressions that name none."""
         self._jobs = jobs
         self._named: dict[str, Definition] = {}
         self._calls: dict[str, Callable[[], Call]] = {}
         self.queues: set[str] = set()
         """The queues that scheduled calls name with `using(queue=…)`, other than those of their jobs."""
 
-    def add(self, name: str, given: object, when: object, options: Mapping[str, object], site: Site) -> None:
+    def add(
+        self, name: str, aliases: object, given: object, when: object, options: Mapping[str, object], site: Site
+    ) -> None:
         """Validate and add a schedule. See `App.schedule`."""
         name = check_text(name, what="app.schedule: name", high=KEY_BYTES)
         where = f"schedule {shown(name)} ({site})"
-        if other := self.get(name):
-            raise DeclarationError(f"{where}: the name is taken by {other.where}; rename one of them")
+        names = checked_names(name, aliases, where=where)
+        for each in names:
+            if other := self.get(each):
+                what = "the name" if each == name else f"the alias {shown(each)}"
+                raise DeclarationError(f"{where}: {what} is taken by {other.where}; rename one of them")
         call = checked_call(given, self._jobs(), where=where)
         if call.options.get("schema") is not None:
             raise DeclarationError(f"{where}: declared schedules run in the main schema; use app.schedules.put")
@@ -60,7 +78,8 @@ class DeclaredSchedules:
                 f"{where}: the handler of {call.job.name!r} lives in another program; declare the schedule there, or "
                 f"use app.schedules.put"
             )
-        self._named[name] = Definition((name,), call.job, schedule_of(when, options, where=where), lambda: call, where)
+        definition = Definition(names, call.job, schedule_of(when, options, where=where), lambda: call, where)
+        self._named |= dict.fromkeys(names, definition)
         if call.request.queue != call.job.queue:
             self.queues.add(call.request.queue)
 
@@ -76,9 +95,11 @@ class DeclaredSchedules:
     def get(self, name: str) -> Definition | None:
         """Return the schedule with this name or alias, or None."""
         job = self._jobs().get(name)
-        if job is None or job.schedule is None:
-            return self._named.get(name)
-        return Definition(job.names, job, job.schedule, self._calls.get(job.name, job.prepare), job.where)
+        if job is not None and job.schedule is not None:
+            found = Definition(job.names, job, job.schedule, self._calls.get(job.name, job.prepare), job.where)
+        elif (found := self._named.get(name)) is None:
+            return None
+        return replace(found, schedule=found.schedule.with_default_zone(self.timezone()))
 
     def in_database(self, database: str) -> list[Definition]:
         """Return the schedules of one database, sorted by name."""

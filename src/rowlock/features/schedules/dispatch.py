@@ -18,7 +18,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, EnqueueValueError
-from rowlock.features.schedules import heartbeats, sql
+from rowlock.features.schedules import changes, heartbeats, sql
 from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
@@ -59,6 +59,8 @@ class Dispatched:
     """The number of runs that `overlap` skipped, by schedule."""
     unresolved: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
     suspended: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
+    undeclared: list[str] = field(default_factory=list[str])
+    """The schedules whose runs were skipped, because no worker declares them."""
     advanced: bool = False
     position: Position | None = None
     """Where the next transaction continues, or None after the last due row."""
@@ -82,7 +84,9 @@ class Dispatcher:
         self._resolver = resolver
         self._jobs = set(jobs)
         self._with_hooks = with_hooks
-        self._started_at: datetime | None = None
+        self._job_names = {name for job in jobs for name in job.names}
+        self.started_at: datetime | None = None
+        """When the worker started, by the database's clock."""
 
     def dispatch(
         self,
@@ -103,11 +107,14 @@ class Dispatcher:
             payload_schemas.load(conn, db, {row.signature for row in readable})
             due, unresolved, last = self._plan(conn, db, readable, now)
             last = last or (rows[-1] if len(rows) == BATCH_SIZE else None)
+            undeclared = self._skip_undeclared(conn, [row for row, _ in unresolved], now)
+            unresolved = [(row, why) for row, why in unresolved if row.name not in undeclared]
             result = Dispatched(
                 missed={each.row.name: each.plan.missed for each in due if each.plan.missed},
                 unresolved=unresolved,
                 suspended=self._suspend(conn, unresolved, now),
-                advanced=bool(due),
+                undeclared=undeclared,
+                advanced=bool(due or undeclared),
                 position=Position(last.next_at, last.id) if last and last.next_at else None,
             )
             if due:
@@ -174,11 +181,24 @@ class Dispatcher:
                 advances += [Advance(id, cursor, next_at, times[-1] if times else None, recent) for id in ids]
         sql.advance(conn, db, advances)
 
+    def _skip_undeclared(self, conn: Connection, rows: Sequence[Row], now: datetime) -> list[str]:
+        """Skip the runs of schedules whose job this worker runs, and that no live worker declares. Return the names."""
+        rows = [
+            row
+            for row in rows
+            if row.declared and row.job in self._job_names and row.name not in self._resolver.by_name
+        ]
+        if not rows or not self._resolver.skips_undeclared:
+            return []
+        live = heartbeats.live_versions(conn, now)
+        gone = [row for row in rows if heartbeats.version(row.name, row.fingerprint) not in live]
+        return [row.name for row in gone if changes.skip(conn, row, self.started_at or now, now)]
+
     def _suspend(
         self, conn: Connection, unresolved: Sequence[tuple[Row, Fault]], now: datetime
     ) -> list[tuple[Row, Fault]]:
         """Suspend and return overdue schedules that no worker can run. Clearing `next_at` hides them from polls."""
-        started_at = self._started_at = self._started_at or now
+        started_at = self.started_at or now
         overdue = [(row, why) for row, why in unresolved if now - max(row.next_at or now, started_at) > GRACE]
         if not overdue:
             return []

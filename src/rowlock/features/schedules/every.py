@@ -16,8 +16,9 @@ _UNITS = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
 class Every:
     """A schedule with a fixed interval: `Every("10s")`.
 
-    Intervals are counted from 1970-01-01 00:00 UTC, so all workers agree on the times, and a restart doesn't move them.
-    After downtime, only the latest missed run is enqueued, unless `catch_up` says otherwise.
+    Intervals are counted from the schedule's `start_at`, or else from 1970-01-01 00:00 UTC. So all workers agree on the
+    times, and a restart doesn't move them. After downtime, only the latest missed run is enqueued, unless `catch_up`
+    says otherwise.
 
     Args:
         interval: 1 second to 366 days: seconds, a timedelta or a string such as "5m".
@@ -26,13 +27,14 @@ class Every:
         DeclarationError: The interval has a wrong type or is out of bounds.
     """
 
-    __slots__ = ("fingerprint", "interval")
+    __slots__ = ("_origin", "fingerprint", "interval")
 
     def __init__(self, interval: Duration) -> None:
         span = check_span(interval, what="Every: interval", low=timedelta(seconds=1), high=timedelta(days=366))
         self.interval: timedelta = whole_ms(span) * MILLISECOND
         self.fingerprint: str = f"every {whole_ms(span)} ms"
         """A string that is the same for equal intervals."""
+        self._origin = EPOCH
 
     def __repr__(self) -> str:
         return f"Every({self.interval.total_seconds():.12g})"
@@ -54,18 +56,24 @@ class Every:
                 return f"every {unit if seconds == size else counted(int(seconds // size), unit)}"
         return f"every {seconds} seconds"
 
+    def counted_from(self, origin: datetime) -> Every:
+        """Return the interval as a schedule with `start_at=origin` counts it. `origin` is in UTC."""
+        every = Every(self.interval)
+        every._origin = origin
+        return every
+
     def previous(self, before: datetime) -> datetime:
         """Return the last scheduled time before `before`, which must be aware. The result is in UTC."""
-        return EPOCH + self._index(before - timedelta.resolution) * self.interval
+        return self._origin + self._index(before - timedelta.resolution) * self.interval
 
     def between(self, after: datetime, until: datetime | None = None) -> Iterator[datetime]:
         """Yield the scheduled times after `after` and not after `until`, in order. All are in UTC."""
         for index in range(self._index(after) + 1, self._index(until or _END) + 1):
-            yield EPOCH + index * self.interval
+            yield self._origin + index * self.interval
 
     def count(self, after: datetime, until: datetime) -> int:
         """Return the number of scheduled times after `after` and not after `until`."""
         return max(0, self._index(until) - self._index(after))
 
     def _index(self, moment: datetime) -> int:
-        return (moment - EPOCH) // self.interval
+        return (moment - self._origin) // self.interval

@@ -1,6 +1,7 @@
-"""Track which versions of declared schedules have a live worker, for `schedule_changes="follow"`.
+"""Track which versions of declared schedules have a live worker.
 
-Heartbeats only decide when changed times take effect. The lock on the schedule's row is what prevents duplicate runs.
+Heartbeats only decide when changed times take effect, and when a schedule counts as undeclared. The lock on the
+schedule's row is what prevents duplicate runs.
 """
 
 from __future__ import annotations

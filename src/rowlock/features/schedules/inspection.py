@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -50,6 +51,8 @@ class ScheduleState(StrEnum):
     """The declared times differ from the stored ones. The change waits for `accept`, or for old workers to stop."""
     PAUSED = "paused"
     """The schedule enqueues no jobs until it is resumed."""
+    ENDED = "ended"
+    """The schedule has no run left before its `end_at`."""
     GONE = "gone"
     """The schedule was declared in code, but this application doesn't declare it."""
     BROKEN = "broken"
@@ -68,9 +71,13 @@ class ScheduleInfo:
     declared: bool
     """False for a schedule from `app.schedules.put`."""
     expression: str
-    """The cron expressions with their time zones, and the intervals. Empty if the stored ones are invalid."""
+    """The cron expressions with their time zones, the intervals, the start and the end. Empty if they are invalid."""
     description: str
     """The times in English."""
+    start_at: datetime | None
+    """The schedule's `start_at`, or None."""
+    end_at: datetime | None
+    """The schedule's `end_at`, or None."""
     next: datetime | None
     """The time of the next run, or None unless the state is ok or new."""
     lag: timedelta
@@ -128,6 +135,7 @@ def _describe(
         next_at = None
         if schedule and state in (ScheduleState.OK, ScheduleState.NEW):
             next_at = row.next_at if row and row.backlog else schedule.next(row.cursor_at if row else now)
+            state = state if next_at else ScheduleState.ENDED
         arguments = None
         with suppress(DecodeError, RecursionError):
             arguments = own.call().request.payload if own else decode_call(rows[0].request).payload
@@ -139,6 +147,8 @@ def _describe(
             declared=own is not None or rows[0].declared,
             expression=str(schedule or ""),
             description=schedule.describe() if schedule else "",
+            start_at=schedule.start_at if schedule else None,
+            end_at=schedule.end_at if schedule else None,
             next=next_at,
             lag=now - min(next_at or now, now),
             last=row.last_run_at if row else None,
@@ -179,6 +189,30 @@ def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, li
     return {each: rows for each in resolver.declared if is_changed(each, rows := rows_of(each, stored))}
 
 
+def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple[Definition, str]]:
+    """Return the declared schedules that seem to exist under a second name, each with that name."""
+    found: list[tuple[Definition, str]] = []
+    rows = sql.declared_for(conn, db, {name for each in resolver.declared for name in each.job.names})
+    by_times: dict[str, list[Definition]] = defaultdict(list)
+    for each in resolver.declared:
+        same = by_times[each.schedule.fingerprint]
+        found += [(each, other.name) for other in same if other.job is each.job and _is_same_call(each, other)]
+        same.append(each)
+    for row in rows:
+        if row.name not in resolver.by_name:  # its arguments aren't stored, so they may differ
+            same = [each for each in by_times[row.fingerprint] if row.job in each.job.names]
+            # After the rollback of a rename with `aliases`, both names have the same runs.
+            runs = {id for own in rows if own.name in resolver.by_name for id in own.job_ids}
+            if same and runs.isdisjoint(row.job_ids):
+                found.append((same[0], row.name))
+    return found
+
+
+def _is_same_call(one: Definition, other: Definition) -> bool:
+    first, second = one.call().request, other.call().request
+    return (first.payload, first.queue, first.headers) == (second.payload, second.queue, second.headers)
+
+
 def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
     """Return the changed, broken and late schedules. Those with the same cause are one problem."""
     resolver, now = Resolver(app, db), database_now(conn, db)
@@ -187,7 +221,7 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
         for each, rows in changed(conn, db, app).items()
         if is_name_taken(rows) or not resolver.follow
     ]
-    groups = sql.versions(conn, suspended=False)
+    groups = [(problem, version) for problem, version in sql.versions(conn, suspended=False) if version.fingerprint]
     payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
     announced = sql.announced(conn, now) if groups else ()
     for suspended, version in groups:

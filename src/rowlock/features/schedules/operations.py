@@ -14,7 +14,7 @@ from rowlock.databases import in_current_schema, of_call, pick, pick_all
 from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.schedules import changes, inspection, sql
 from rowlock.features.schedules.calls import checked_call
-from rowlock.features.schedules.declarations import Definition, declared_schedules
+from rowlock.features.schedules.declarations import Definition, checked_names, declared_schedules
 from rowlock.features.schedules.inspection import ScheduleInfo
 from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
 from rowlock.features.schedules.schedule import ScheduleOptions, When, schedule_of
@@ -49,6 +49,7 @@ class Schedules:
         call: Call | ConfiguredJob[...],
         when: When,
         *,
+        aliases: Sequence[str] = (),
         connection: Sync | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> bool:
@@ -61,8 +62,9 @@ class Schedules:
             name: The schedule's name, 1..1,024 bytes.
             call: A prepared call, or a job that needs no arguments. It can't have a delay, a batch or a debounce.
             when: A cron expression, a `Cron`, an `Every`, a timedelta, or a list of these.
+            aliases: Earlier names. A run-time schedule that has one of them is renamed and replaced.
             connection: As for `job.using`. The schedule is written in its transaction.
-            **options: `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
+            **options: `start_at`, `end_at`, `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
 
         Returns:
             True if the schedule is new, False if it replaced one.
@@ -70,10 +72,10 @@ class Schedules:
         Raises:
             DeclarationError: The times or an option are invalid.
             ArgumentError: The name is invalid.
-            InvalidState: A schedule with this name is declared in code.
+            InvalidState: A schedule with this name or one of the aliases is declared in code.
             RowlockError: The errors of `job.enqueue`.
         """
-        db, definition, joined = self._definition(name, call, when, connection, options)
+        db, definition, joined = self._definition(name, aliases, call, when, connection, options)
         if joined is None and definition.call().options.get("detached"):
             return operate.run(db, _put(db, definition))
         return run(db, _put(db, definition), joined, who="schedules.put")
@@ -84,11 +86,12 @@ class Schedules:
         call: Call | ConfiguredJob[...],
         when: When,
         *,
+        aliases: Sequence[str] = (),
         connection: Async | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> bool:
         """`put` for async code, with the same arguments, result and errors."""
-        db, definition, joined = self._definition(name, call, when, connection, options)
+        db, definition, joined = self._definition(name, aliases, call, when, connection, options)
         if joined is None and definition.call().options.get("detached"):
             return await operate.arun(db, _put(db, definition))
         return await arun(db, _put(db, definition), joined, who="schedules.aput")
@@ -284,15 +287,19 @@ class Schedules:
         return pick(self._app.databases, database), None
 
     def _definition(
-        self, name: str, given: object, when: When, connection: object, options: ScheduleOptions
+        self, name: str, aliases: object, given: object, when: When, connection: object, options: ScheduleOptions
     ) -> tuple[Database, Definition, Any]:
         """Check the arguments of `put`. Return the database, the schedule, and the connection to join."""
         if self._declared(name):
             raise changes.declared_error(name)
         where, jobs = f"schedule {shown(name)}", self._app.declared_jobs
-        call, schedule = checked_call(given, jobs, where=where), schedule_of(when, options, where=where)
+        names, declared = checked_names(name, aliases, where=where), declared_schedules(self._app)
+        if taken := next(filter(declared.get, names[1:]), None):
+            raise changes.declared_error(taken)
+        call = checked_call(given, jobs, where=where)
+        schedule = schedule_of(when, options, where=where).with_default_zone(declared.timezone())
         joined = self._choose(call.job, *shared_connection([call], jobs, connection, False, who="schedules.put"))
-        definition = Definition((name,), call.job, schedule, lambda: call, where, declared=False)
+        definition = Definition(names, call.job, schedule, lambda: call, where, declared=False)
         return of_call(self._app.databases, call), definition, joined
 
     def _delete(

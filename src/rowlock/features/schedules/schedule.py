@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
 from heapq import merge
@@ -14,24 +14,30 @@ from typing import Any, Literal, TypeAlias, TypedDict
 
 from rowlock.errors import CronError, DeclarationError, EnqueueValueError
 from rowlock.features.schedules.cron import MINUTE, Cron
-from rowlock.features.schedules.every import Every
-from rowlock.model.durations import Duration
+from rowlock.features.schedules.every import EPOCH, Every
+from rowlock.model.durations import MILLISECOND, Duration
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.validation import check_span, shown
 
 CATCH_UP_MAX = timedelta(days=7)
 MAX_TRIGGERS = 100
 _LONGEST = timedelta(days=366)
+_BOUNDS = ("start_at", "end_at")
+_LAST = datetime(9999, 1, 1, tzinfo=UTC)
 _CHOICES = {"catch_up": ("all", "latest", "none"), "overlap": ("allow", "skip")}
-OPTIONS = ("catch_up", "catch_up_max", "overlap")
+OPTIONS = ("catch_up", "catch_up_max", "overlap", *_BOUNDS)
 
 Trigger: TypeAlias = Cron | Every
 When: TypeAlias = str | Cron | Every | timedelta | Sequence[str | Cron | Every | timedelta]
 
 
 class ScheduleOptions(TypedDict, total=False):
-    """How a schedule handles missed and overlapping runs."""
+    """When a schedule starts and ends, and how it handles missed and overlapping runs."""
 
+    start_at: datetime | None
+    """No run is scheduled before this aware time. Intervals count from it. Times that have passed don't run."""
+    end_at: datetime | None
+    """No run is scheduled after this aware time."""
     catch_up: Literal["all", "latest", "none"] | None
     """Which missed runs to enqueue after downtime. The default is "all" for cron, and "latest" for an interval."""
     catch_up_max: Duration | None
@@ -48,18 +54,36 @@ class Schedule:
     catch_up: str | None = None
     catch_up_max: timedelta = CATCH_UP_MAX
     overlap: str = "allow"
+    start_at: datetime | None = None
+    end_at: datetime | None = None
 
     def __str__(self) -> str:
-        return "; ".join(map(str, self.triggers))
+        return "; ".join(map(str, self.triggers)) + self._bounds_text()
 
     @property
     def fingerprint(self) -> str:
         """A digest of the times. Their order and spelling, and the options, don't affect it."""
-        return sha256("\n".join(sorted({each.fingerprint for each in self.triggers})).encode()).hexdigest()
+        times = "\n".join(sorted({each.fingerprint for each in self.triggers})) + self._bounds_text()
+        return sha256(times.encode()).hexdigest()
 
     def describe(self) -> str:
         """Return an English description of the times."""
-        return ", and ".join(each.describe() for each in self.triggers)
+        return ", and ".join(each.describe() for each in self.triggers) + self._bounds_text()
+
+    def _bounds_text(self) -> str:
+        bounds = {"from": self.start_at, "until": self.end_at}
+        return "".join(f", {word} {at.replace(tzinfo=None)} UTC" for word, at in bounds.items() if at)
+
+    def with_default_zone(self, timezone: str) -> Schedule:
+        """Return the schedule with `timezone` in each cron expression that names no time zone."""
+        triggers = (each.with_default_zone(timezone) if isinstance(each, Cron) else each for each in self.triggers)
+        return replace(self, triggers=tuple(triggers))
+
+    def narrow(self, after: datetime, until: datetime) -> tuple[datetime, datetime]:
+        """Return the part of a period that lies between the start and the end. As in `between`, `after` is excluded."""
+        if self.start_at:
+            after = max(after, self.start_at - timedelta.resolution)
+        return after, min(until, self.end_at or until)
 
     def catch_up_of(self, trigger: Trigger) -> str:
         """Return the catch-up policy of one of the triggers."""
@@ -71,10 +95,11 @@ class Schedule:
 
     def times(self, after: datetime) -> Iterator[datetime]:
         """Yield the scheduled times after `after`, in order."""
-        return (time for time, _ in groupby(merge(*(each.between(after) for each in self.triggers))))
+        after, _ = self.narrow(after, after)
+        return (time for time, _ in groupby(merge(*(each.between(after, self.end_at) for each in self.triggers))))
 
     def next(self, after: datetime) -> datetime | None:
-        """Return the first scheduled time after `after`, or None at the end of the calendar."""
+        """Return the first scheduled time after `after`, or None if the schedule has ended."""
         return next(self.times(after), None)
 
     def encode(self) -> str:
@@ -89,6 +114,8 @@ class Schedule:
             "catch_up": self.catch_up,
             "catch_up_max": None if self.catch_up_max == CATCH_UP_MAX else self.catch_up_max.total_seconds(),
             "overlap": None if self.overlap == "allow" else self.overlap,
+            "start_at": self.start_at and self.start_at.isoformat(),
+            "end_at": self.end_at and self.end_at.isoformat(),
         }
         return json.dumps({"triggers": triggers} | {name: value for name, value in options.items() if value})
 
@@ -102,7 +129,8 @@ def decode_schedule(text: str) -> Schedule | None:
             Every(each["every"]) if "every" in each else Cron(each["cron"], each["timezone"])
             for each in stored.pop("triggers")
         ]
-        return schedule_of(triggers, stored, where="stored schedule")
+        bounds = {name: datetime.fromisoformat(stored[name]) for name in _BOUNDS if name in stored}
+        return schedule_of(triggers, stored | bounds, where="stored schedule")
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, DeclarationError):
         return None
 
@@ -118,11 +146,17 @@ def schedule_of(when: Any, options: Mapping[str, Any], *, where: str) -> Schedul
     items: Sequence[object] = when if issubclass(when.__class__, list | tuple) else [when]
     if not 1 <= len(items) <= MAX_TRIGGERS:
         raise DeclarationError(f"{where}: schedule is a list of {len(items)} items; give 1 to {MAX_TRIGGERS}")
+    start_at, end_at = (_bound(given.get(name), what=f"{where}: {name}") for name in _BOUNDS)
+    if start_at and end_at and end_at < start_at:
+        raise DeclarationError(f"{where}: end_at is {end_at}, which is before start_at ({start_at}); give a later end")
+    triggers = (_trigger(each, where) for each in items)
     schedule = Schedule(
-        tuple(_trigger(each, where) for each in items),
+        tuple(each.counted_from(start_at or EPOCH) if isinstance(each, Every) else each for each in triggers),
         given.get("catch_up"),
         check_span(given.get("catch_up_max", CATCH_UP_MAX), what=f"{where}: catch_up_max", low=MINUTE, high=_LONGEST),
         given.get("overlap", "allow"),
+        start_at,
+        end_at,
     )
     if "catch_up_max" in given and "all" not in map(schedule.catch_up_of, schedule.triggers):
         raise DeclarationError(
@@ -151,6 +185,15 @@ def _option_hint(option: str) -> str:
     if option in ("expires", "headers", "key", "lock", "priority", "queue", "timeout"):
         return f"give it to the call: job.using({option}=…).prepare(…)"
     return f"there are {', '.join(OPTIONS)}"
+
+
+def _bound(value: object, *, what: str) -> datetime | None:
+    """Return a start or an end in UTC, cut to the milliseconds that intervals count in."""
+    if value is None:
+        return None
+    if not isinstance(value, datetime) or value.utcoffset() is None or not EPOCH <= value < _LAST:
+        raise DeclarationError(f"{what} is {shown(value)}; give a datetime with a time zone, in the years 1970..9998")
+    return EPOCH + (value - EPOCH) // MILLISECOND * MILLISECOND
 
 
 def _trigger(value: object, where: str) -> Trigger:

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from sqlalchemy.engine import Connection
 
-from rowlock.features.schedules import changes, heartbeats, sql
+from rowlock.features.schedules import changes, heartbeats, inspection, sql
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.dispatch import Dispatched, Dispatcher, InsertError
 from rowlock.features.schedules.resolver import ADVICE, NAME_TAKEN, NAME_TAKEN_ADVICE, Resolver, is_name_taken, reason
@@ -62,6 +62,9 @@ class Scheduler(Service):
         """Enqueue one batch of due runs. Return the pause in seconds, 0 if more may be due."""
         fault_points.hit("scheduler")
         now, next_at = await self.query(self.db.aread(sql.poll))
+        if self._dispatcher.started_at is None:
+            await self._warn_of_duplicates()
+            self._dispatcher.started_at = now
         if self._resolver.declared and _has_passed(heartbeats.INTERVAL, self._heartbeat_at, now):
             await self.query(self.db.arun(heartbeats.write, self._id, self._resolver.declared))
             self._heartbeat_at = now
@@ -92,6 +95,17 @@ class Scheduler(Service):
             self._heartbeat_at = None
             await self.db.arun(heartbeats.delete, self._id)
 
+    async def _warn_of_duplicates(self) -> None:
+        if self._resolver.declared:
+            for each, other in await self.query(self.db.aread(inspection.duplicates, self._resolver)):
+                log.warning(
+                    "schedules %r and %r enqueue job %r at the same times, so it may run twice; if one was renamed, "
+                    "give its old name in aliases=…",
+                    each.name,
+                    other,
+                    each.job.name,
+                )
+
     async def _refresh(self, now: datetime) -> None:
         await self._register(self._resolver.declared)
         for problem, version in await self.query(self.db.aread(self._runnable_again)):
@@ -100,7 +114,7 @@ class Scheduler(Service):
         self._refreshed_at = now
 
     def _runnable_again(self, conn: Connection, db: Database) -> list[tuple[str, JobVersion]]:
-        """Return the groups of suspended schedules that this worker can run. INVALID is retried only at startup."""
+        """Return the groups of suspended schedules that this worker can run or skip. INVALID is retried at startup."""
         groups = sql.versions(conn, suspended=True)
         payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
         names = {name for job in self._context.jobs for name in job.names}
@@ -108,7 +122,11 @@ class Scheduler(Service):
             (problem, version)
             for problem, version in groups
             if version.job in names
-            and self._resolver.check_version(*version) is None
+            and (
+                self._resolver.check_version(*version) is None
+                if version.fingerprint
+                else self._resolver.skips_undeclared
+            )
             and (problem != Fault.INVALID or self._refreshed_at is None)
         ]
 
@@ -163,6 +181,10 @@ class Scheduler(Service):
             context.wake({request.queue for request in requests})
         _log_skipped(logging.WARNING, result.missed, "catch_up or expires leaves missed runs out")
         _log_skipped(logging.INFO, result.overlapped, "the previous run hasn't ended")
+        for name in result.undeclared:
+            if (name, Fault.UNDECLARED) not in self._warned:
+                self._warned.add((name, Fault.UNDECLARED))
+                log.info("schedule %r: no running worker declares it, so its runs are skipped", name)
         for row, problem in result.unresolved:
             if problem is Fault.UNDECLARED:
                 if (own := self._resolver.by_name.get(row.name)) and own not in self._changed:

@@ -1,8 +1,8 @@
 """Read, lock and write the rows of `rowlock_schedule`.
 
 A row has a schedule's definition and its cursor: the time up to which runs were enqueued or skipped. Every write locks
-the row first. A renamed job has a row for each of its names. They change together, because programs with both names may
-run at the same time.
+the row first. A renamed declared schedule has a row for each of its names. They change together, because programs with
+both names may run at the same time.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ c = schema.schedule.c
 
 
 class Fault(StrEnum):
-    """Why workers have suspended a schedule. It has no `next_at` until a worker can run it."""
+    """Why workers have suspended a schedule. It has no `next_at`, unless workers skip its runs as undeclared."""
 
     UNDECLARED = "undeclared"
     UNKNOWN_JOB = "unknown_job"
@@ -83,7 +83,7 @@ class Row(msgspec.Struct, gc=False):
 
     @property
     def backlog_times(self) -> list[datetime]:
-        """The runs that were due, but not yet enqueued, when the times were changed."""
+        """The runs that were due, but not yet enqueued, when the times were changed or the declaration went."""
         return _times(self.backlog)
 
     def recent_with(self, job_ids: Sequence[int]) -> str:
@@ -140,8 +140,23 @@ ROW_FORMAT = RowFormat(c.name, _check, _SELECT.where(c.next_at.is_not(None)).ord
 
 
 def furthest(rows: Iterable[Row]) -> Row:
-    """Return the row with the latest cursor among a schedule's alias rows. The newest run breaks ties."""
-    return max(rows, key=lambda row: (row.cursor_at, row.last_id or 0))
+    """Return the row with the latest cursor among a schedule's alias rows. The newest run breaks ties.
+
+    Its backlog lacks the runs that were enqueued or skipped under another name.
+    """
+    *others, last = sorted(rows, key=lambda row: (row.cursor_at, row.last_id or 0))
+    if not last.backlog or not ROW_FORMAT.is_readable(last):
+        return last
+    for other in filter(ROW_FORMAT.is_readable, others):
+        owed = set(other.backlog_times)
+        backlog = backlog_of(time for time in last.backlog_times if time > other.cursor_at or time in owed)
+        last = msgspec.structs.replace(last, backlog=backlog)
+    return last
+
+
+def backlog_of(times: Iterable[datetime]) -> str:
+    """Return the value of the column `backlog`."""
+    return " ".join(time.isoformat() for time in times)
 
 
 def _rows(conn: Connection, statement: Select[Any]) -> list[Row]:
@@ -197,10 +212,10 @@ def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tu
 
 
 def versions(conn: Connection, *, suspended: bool) -> list[tuple[str, JobVersion]]:
-    """Group the run-time schedules, or only the suspended ones, by stored problem and job version."""
+    """Group the schedules, or only the suspended ones, by problem and job version. Declared ones have no signature."""
     statement = select(c.problem, c.job, c.signature).distinct()  # a count would rule out a loose index scan
     rows = fetch(conn, statement.where(c.problem > "") if suspended else statement)
-    return [(row.problem, JobVersion(as_str(row.job), row.signature)) for row in rows if row.signature]
+    return [(row.problem, JobVersion(as_str(row.job), row.signature)) for row in rows]
 
 
 def _of_version(problem: str, version: JobVersion) -> Select[Any]:
@@ -215,6 +230,11 @@ def count(conn: Connection, problem: str, version: JobVersion) -> int:
 def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
     """Return one row of a group from `versions`."""
     return next(iter(_rows(conn, _of_version(problem, version).limit(1))), None)
+
+
+def declared_for(conn: Connection, _db: SqlContext, jobs: Iterable[str]) -> list[Row]:
+    """Return the rows of these jobs' declared schedules, except suspended ones."""
+    return _rows(conn, _SELECT.where(c.problem == "", c.job.in_(list(jobs)), c.signature == ""))
 
 
 def announced(conn: Connection, now: datetime) -> Collection[JobVersion]:

@@ -14,7 +14,7 @@ from django.db import IntegrityError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 
-from rowlock import Every
+from rowlock import Cron, Every
 from rowlock.declare.strict import strict_findings
 from rowlock.django import app
 from rowlock.django.compat import TaskResultDoesNotExist, signals
@@ -136,6 +136,12 @@ class Tasks(TestCase):  # contract: G1
     def test_schedule(self):
         advance(days=4 * 365 + 1)
         assert drain(task=tasks.leap_day) == 1
+
+    def test_cron_is_in_the_time_zone(self):
+        assert app.schedules.get("shop.tasks.leap_day").expression == "0 0 29 2 * in Asia/Tokyo"
+        with timezone.override("Europe/Berlin"):
+            app.schedules.put("s", tasks.echo.prepare(), ["0 4 * * *", Cron("@daily"), Cron("@weekly", "UTC")])
+        assert app.schedules.get("s").expression == "0 4 * * * in Asia/Tokyo; @daily in Asia/Tokyo; @weekly"
 
     def test_schedules_by_name_and_at_run_time(self):
         with with_options(TASKS={"shop.tasks.echo": {"schedule": [Every("1h"), "0 0 29 2 *"], "catch_up": "latest"}}):
