@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 import pytest
 from starlette.exceptions import HTTPException
 
-from rowlock import App, Backoff, BatchEnded, Context, JobGroup
+from rowlock import Access, App, Backoff, BatchEnded, Context, JobGroup
 from rowlock.errors import DeclarationError
 from rowlock.model.limits import read_limit
 from rowlock.store import schema
@@ -23,6 +23,7 @@ from rowlock.store.history import Counters, add
 from rowlock.store.workers import write_alive
 from rowlock.web.dashboard import dashboard
 from rowlock.web.guards import TokenGuard
+from support.crawler import targets_in
 from support.jobtable import JobTable
 from support.visitor import ADA, EVE, Visitor, by_name
 from support.waiting import wait_until
@@ -304,8 +305,30 @@ def test_without_a_password_it_needs_the_token(shop: App, table: JobTable) -> No
     for path in (*PAGES, "/?token=", "/?token=é", f"/?token={TokenGuard().token}"):
         assert visitor.get(path, host="127.0.0.1:8001").status_code == 403  # a plain proxy sends this Host
     assert visitor.post("/change", action="purge", id=dead).status_code == 403
-    assert visitor.get(f"/?token={guard.token}").headers["location"] == "/"
-    assert visitor.post("/change", action="purge", id=dead).status_code == 303
+    assert guard.path not in visitor.get("/").text
+    assert visitor.get(f"/?token={guard.token}").headers["location"] == f"{guard.path}/"
+    # Another server on this host gets the cookie only if it knows the path.
+    assert guard.token not in visitor.get("/").request.headers["cookie"]
+    assert visitor.post(f"{guard.path}/change", action="purge", id=dead).status_code == 303
+
+
+@pytest.mark.parametrize("right", ["act", "payloads"])
+@pytest.mark.parametrize("value", [lambda: False, "false", 1, None])
+def test_only_booleans_are_rights(right: str, value: Any) -> None:  # contract: D3
+    with pytest.raises(TypeError, match=f"{right} has the type .*; give True or False"):
+        Access("eve", **{right: value})
+
+
+def test_a_form_that_enqueues_works_once(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D2
+    [id] = letters(shop, table)
+    table.change(id, state="succeeded")
+    other_process = Visitor(shop.dashboard(authorize=by_name))
+    for page, action in ((f"/change?action=rerun&id={id}", "rerun"), ("/schedules", "run")) * 2:
+        before = len(shop.jobs.list().items)
+        [form] = (each for each in targets_in("/", ada.get(page).text) if ("action", action) in each.fields)
+        assert form.send(ada.client).status_code == 303
+        assert other_process.post(form.path, **dict(form.fields)).status_code == 409
+        assert len(shop.jobs.list().items) == before + 1
 
 
 @pytest.mark.databases("sqlite", reason="D3: about requests")

@@ -89,8 +89,9 @@ def test_a_plain_nginx_doesnt_open_the_dashboard(tmp_path: Path) -> None:  # con
     ):
         pause = Target("POST", "/queues", (("action", "pause"), ("name", "default")))
         assert client.get("/jobs").status_code == pause.send(client).status_code == 403
-        assert client.get(f"/?{urlsplit(url).query}").url == "http://example.com/"
-        assert pause.send(client).status_code == 200
+        home = client.get(f"/?{urlsplit(url).query}").url
+        assert re.fullmatch(r"http://example\.com/\w{32}/", str(home))
+        assert pause._replace(path=f"{home.path}queues").send(client).status_code == 200
 
 
 @pytest.mark.parametrize(("scheme", "strips"), [("http", False), ("https", False), ("https", True)])

@@ -33,7 +33,7 @@ def access_of(user: Any) -> Access | None:
     if not (act or user.has_perm("rowlock.view_job")):
         return None
     name = str(user.get_username()).encode()[:255].decode(errors="ignore")
-    return Access(name, act=act, payloads=user.has_perm("rowlock.view_payload"))
+    return Access(name, act=bool(act), payloads=bool(user.has_perm("rowlock.view_payload")))
 
 
 def non_atomic(view: Any) -> Any:

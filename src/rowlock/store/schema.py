@@ -286,6 +286,14 @@ login = Table(
 )
 """The dashboard's login sessions, by the SHA-256 of their cookies."""
 
+form = Table(
+    "rowlock_form",
+    metadata,
+    Column("digest", String(64), primary_key=True),
+    Column("sent_at", Instant, nullable=False),
+)
+"""The dashboard's single-use forms that were sent, by the SHA-256 of their ids."""
+
 pause = Table(
     "rowlock_pause",
     metadata,
@@ -419,6 +427,7 @@ INDEXES = (
     Index(schedule.name, "version", "problem, job, signature"),
     Index(audit.name, "at", "at, id"),
     Index(login.name, "expires_at", "expires_at"),
+    Index(form.name, "sent_at", "sent_at"),
     Index(row_start.name, "started_at", "started_at"),
     Index(rate.name, "limit", "limit_hash, until"),
     Index(rate.name, "until", "until"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import secrets
 from collections.abc import Awaitable, Callable
 from functools import cache
 from pathlib import Path
@@ -24,6 +25,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from rowlock.errors import DeclarationError
 from rowlock.model.durations import about
 from rowlock.model.error_text import frames_of, innermost_frame
+from rowlock.store.admin import forms
 from rowlock.web import words
 from rowlock.web.access import Access, Authorize
 from rowlock.web.errors import check_request, report
@@ -86,6 +88,8 @@ def _templates() -> Environment:
     filters: dict[str, Any] = {function.__name__: function for function in (*named, frames_of, innermost_frame)}
     environment.filters.update(filters)
     environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
+    helpers: Any = {"new_form_id": secrets.token_urlsafe}
+    environment.globals.update(helpers)
     parts: Any = environment.get_template("parts.html").module
     environment.globals.update(parts=parts)
     return environment
@@ -122,9 +126,11 @@ class _Dashboard:
         for path, (show, do) in shown.items():
             endpoint, methods = self._endpoint(show, do), ["GET"] if do is None else ["GET", "POST"]
             routes += [Route(prefix + path, endpoint, methods=methods) for prefix in ("", "/in/{database}")]
+        guard = self._authorize
+        hidden = [Middleware(_UnderPath, path=guard.path)] if isinstance(guard, TokenGuard) else []
         application = Starlette(
             routes=routes,
-            middleware=[Middleware(_SafeHeaders), Middleware(_ErrorPages, render=self._failed)],
+            middleware=[*hidden, Middleware(_SafeHeaders), Middleware(_ErrorPages, render=self._failed)],
             exception_handlers={HTTPException: self._failed},
         )
         # Starlette builds these redirects from the Host header, which a proxy may have changed.
@@ -147,7 +153,7 @@ class _Dashboard:
             form = await _form_of(request)
             if not access.act:
                 raise HTTPException(403, f"{access.name} may read the dashboard, but not change anything.")
-            return await run_in_threadpool(do, PageContext(self._views, request, access, form))
+            return await run_in_threadpool(_once, do, PageContext(self._views, request, access, form))
 
         return answer
 
@@ -156,11 +162,13 @@ class _Dashboard:
         if inspect.isawaitable(found):
             found = await found
         # `user.is_staff and Access(…)` can be False, and an anonymous user's name is empty.
-        return found if isinstance(found, Access) and found.name else None
+        name: object = found.name if isinstance(found, Access) else None
+        return found if isinstance(name, str) and name else None
 
     def _store_token(self, request: Request, guard: TokenGuard) -> Response:
         """Move the token from the URL into a cookie, so that it isn't in links that people copy."""
         page = PageContext(self._views, request)
+        page.base = page.base.removesuffix(guard.path) + guard.path
         response = RedirectResponse(page.url(), 303)
         page.set_cookie(response, guard.cookie, guard.token, None)
         return response
@@ -221,6 +229,15 @@ class _Dashboard:
         return response
 
 
+def _once(do: Show, page: PageContext) -> Response:
+    """Carry out a form. A form that enqueues jobs has an id, and works only once."""
+    if (id := page.param("once")) and not page.db.run(forms.use, id):
+        raise HTTPException(
+            409, "This form was sent before, so nothing was done again. The audit log shows whether it has worked."
+        )
+    return do(page)
+
+
 async def _form_of(request: Request) -> dict[str, list[str]]:
     """Parse a submitted form, and check its CSRF token. Raises HTTPException."""
     body = b""
@@ -233,6 +250,19 @@ async def _form_of(request: Request) -> dict[str, list[str]]:
     form = parse_qs(body.decode("utf-8", "replace"))
     check_sender(request, form.pop("token", [""])[0])
     return form
+
+
+class _UnderPath:
+    """ASGI middleware that also serves all pages under `path`. Only requests that have it get links with it."""
+
+    def __init__(self, app: ASGIApp, path: str) -> None:
+        self._app = app
+        self._path = path
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        base = scope.get("root_path", "").rstrip("/") + self._path
+        is_under = f"{scope.get('path')}/".startswith(f"{base}/")
+        await self._app({**scope, "root_path": base} if is_under else scope, receive, send)
 
 
 class _ErrorPages:

@@ -111,8 +111,9 @@ class TokenGuard:
 
     def __init__(self) -> None:
         self.token = secrets.token_urlsafe(32)
-        # Browsers share cookies between ports, so two dashboards on one host need different names.
-        self.cookie = f"{LOGIN}_{secrets.token_hex(4)}"
+        self.cookie = f"{LOGIN}_local"
+        self.path = f"/{secrets.token_hex(16)}"
+        """The path of the pages and the cookie. Browsers send a cookie to every port, so the path must be secret."""
         try:
             name = getpass.getuser()
         except (KeyError, OSError):  # containers can run as a user without a name

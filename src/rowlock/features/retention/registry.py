@@ -43,6 +43,7 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_version_set": Lifecycle("transient", ttl=Ttl("stored_at", "30d")),
     "rowlock_audit": Lifecycle("audit", retention=Retention("90d")),
     "rowlock_login": Lifecycle("transient", ttl=Ttl("expires_at", "1d")),
+    "rowlock_form": Lifecycle("transient", ttl=Ttl("sent_at", "30d")),
     "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # requests for deleted jobs
     "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # rows that were never retried
     "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),

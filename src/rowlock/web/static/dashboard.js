@@ -37,7 +37,7 @@ document.addEventListener("submit", (event) => {
   for (const each of event.target.elements) if (each.name && !each.value) each.disabled = true;
 });
 
-// A double click would enqueue a rerun, or a schedule's job, twice.
+// After a double click, the browser would show the answer to the second request, which changes nothing.
 const submitted = new Set();
 window.addEventListener("pageshow", () => submitted.clear());
 document.addEventListener("submit", (event) => {
