@@ -23,6 +23,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, QueueTable, RowLock
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
+from rowlock.store.dialects.mysql import connecting
+from rowlock.store.dialects.mysql.tls import Mode
 from rowlock.store.dialects.postgresql.connecting import SEVERAL_HOSTS_DEFAULTS, recipe
 from rowlock.store.dialects.postgresql.session import StartupParameters
 from rowlock.testing import TestApp
@@ -531,3 +533,20 @@ async def test_a_server_without_tls_is_used_only_if_the_url_allows_it(dialect: s
     url = plain(secured(dialect, tls=False).new_url())
     assert await encryption(url) == {False}
     await assert_refused(f"{url}?sslmode=require", "check its TLS options")
+
+
+@pytest.mark.databases("mariadb", reason="C8: only MySQL's drivers need the check")
+@pytest.mark.parametrize("is_gone", [True, False], ids=["removed", "not called"])
+async def test_a_driver_that_evades_the_tls_check_is_refused(
+    database: Database, is_gone: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: C8
+    for module, subclass in (("pymysql.connections", "_pymysql_class"), ("asyncmy.connection", "_asyncmy_class")):
+        base = importlib.import_module(module).Connection
+        if is_gone:
+            monkeypatch.setattr(f"{module}.Connection", object)
+        else:
+            hook = {"_request_authentication": base._request_authentication}
+            evading = type("Evading", (getattr(connecting, subclass)(Mode.DISABLED),), hook)
+            monkeypatch.setattr(connecting, subclass, lambda _, evading=evading: evading)
+    url = sa.make_url(database.url).update_query_dict({"ssl-mode": "DISABLED"})
+    await assert_refused(plain(url), "can't enforce the TLS mode", UnsupportedDatabase)

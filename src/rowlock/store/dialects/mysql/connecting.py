@@ -72,17 +72,39 @@ def _has_asyncmy() -> bool:
 
 
 def _connect_pymysql(tls: Tls, _dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> Any:
-    return _pymysql_class(tls.mode)(**params, ssl=tls.context(), ssl_disabled=tls.mode is Mode.DISABLED)
+    _require_hook(importlib.import_module("pymysql.connections").Connection, "PyMySQL")
+    connection = _pymysql_class(tls.mode)(**params, ssl=tls.context(), ssl_disabled=tls.mode is Mode.DISABLED)
+    if not connection.is_checked:
+        connection.close()
+        raise _unchecked("PyMySQL")
+    return connection
 
 
 def _connect_asyncmy(tls: Tls, dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> Any:
     async def connect() -> Any:
+        _require_hook(importlib.import_module("asyncmy.connection").Connection, "asyncmy")
         # Without TLS, the first login after a MySQL restart needs the server's RSA key. Fetch it, as PyMySQL does.
         connection = _asyncmy_class(tls.mode)(**params, ssl=tls.context(), allow_public_key_retrieval=True)
         await connection.connect()
+        if not connection.is_checked:
+            connection.close()
+            raise _unchecked("asyncmy")
         return connection
 
     return dialect.connect(async_creator_fn=connect)
+
+
+def _require_hook(base: type, driver: str) -> None:
+    """Refuse a driver without the private method that the TLS check overrides, before the password is sent."""
+    if not hasattr(base, "_request_authentication"):
+        raise _unchecked(driver)
+
+
+def _unchecked(driver: str) -> UnsupportedDatabase:
+    return UnsupportedDatabase(
+        f"Rowlock can't enforce the TLS mode with the installed version of {driver}; upgrade Rowlock, install an "
+        f"older {driver}, or give App your own engine"
+    )
 
 
 def _goes_without_tls(mode: Mode, capabilities: int) -> bool:
@@ -98,7 +120,10 @@ def _pymysql_class(mode: Mode) -> Any:
     base: Any = importlib.import_module("pymysql.connections").Connection
 
     class Connection(base):
+        is_checked = False
+
         def _request_authentication(self: Any) -> None:
+            self.is_checked = True
             if _goes_without_tls(mode, self.server_capabilities):
                 self.ssl = False
                 self.client_flag &= ~CLIENT_SSL
@@ -112,7 +137,10 @@ def _asyncmy_class(mode: Mode) -> Any:
     base: Any = importlib.import_module("asyncmy.connection").Connection
 
     class Connection(base):
+        is_checked = False
+
         async def _request_authentication(self: Any) -> None:
+            self.is_checked = True
             if _goes_without_tls(mode, self.server_capabilities):
                 self._ssl_context = None
                 self._client_flag &= ~CLIENT_SSL
