@@ -179,8 +179,8 @@ def test_an_operator_can_run_a_job_now_or_restore_it(t: TestApp, index: Indexer)
     index.enqueue(1)
     t.jobs.run_now(index.enqueue(2).id)
     assert t.drain() == 1
-    expired = index.commit(3, expires=1)
-    assert drain_after(t, 5) == 0
+    expired = index.commit(3, expires=6)
+    assert drain_after(t, 6) == 0
     t.jobs.restore(expired.id)
     t.drain()
     assert index.runs == [2, 3]

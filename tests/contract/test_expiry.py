@@ -150,7 +150,7 @@ async def test_a_worker_counts_and_shows_expired_jobs(app_factory: Callable[...,
     @live.jobs.job(**THRICE)
     async def send(number: int) -> None: ...
 
-    job = await send.using(delay="1h", expires=0.05).aenqueue(1)
+    job = await send.using(expires=datetime(2020, 1, 1, tzinfo=UTC)).aenqueue(1)
     await send.aenqueue_many([send.using(expires=each).prepare(2) for each in ("1h", None)])
     async with live.worker():
         await live.until(job, lambda _: len(live.told("settled")) == 3)
@@ -170,3 +170,27 @@ def test_a_bad_expiry_is_refused(jobs: JobGroup, ping: Any, value: Any) -> None:
         ping.using(expires=value)
     with pytest.raises(DeclarationError, match="expires"):
         jobs.job(**THRICE, name="other", expires=value)(ping.handler)
+
+
+def test_a_job_that_expires_before_it_is_due_is_refused(t: TestApp, jobs: JobGroup, ping: Any) -> None:
+    # contract: E11
+    @jobs.job(**THRICE, expires="2m")
+    def send() -> None: ...
+
+    soon, later = t.now + timedelta(minutes=1), t.now + timedelta(minutes=2)
+    for options in (
+        {"delay": "2m"},
+        {"run_at": later},
+        {"key": "k", "debounce": "5m"},
+        {"delay": 61, "expires": soon},
+        {"run_at": later, "expires": soon},
+    ):
+        with pytest.raises(EnqueueValueError, match="could never run"):
+            t.app.enqueue_many([ping.prepare(), send.using(**options).prepare()])
+    with pytest.raises(EnqueueValueError, match="could never run"), t.app.batch(then=send.using(delay="1d").prepare()):
+        pass
+    send.using(delay=119).enqueue()
+    send.using(run_at=soon).enqueue()
+    send.using(delay=60, expires=later).enqueue()
+    t.advance(119)
+    assert t.drain() == 3

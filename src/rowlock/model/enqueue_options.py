@@ -65,7 +65,7 @@ class EnqueueOptions(TypedDict, total=False):
     """The longest time from the first debounced enqueue until the job is due: at least `debounce`. By default none."""
     expires: Duration | datetime | None
     """No attempt starts after this time, and the job is cancelled: 1 ms..10 years from the enqueue, or a datetime with
-    a time zone. The default is the job's declared `expires`."""
+    a time zone. It must be after the job is due. The default is the job's declared `expires`."""
     timeout: Duration | None
     """The timeout of each attempt, with the same bounds as in `@app.job`.
 
@@ -116,6 +116,22 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     def expires_at(self, enqueued_at: datetime) -> datetime | None:
         """Return when the job expires if it is enqueued at this time, or None for never."""
         return enqueued_at + timedelta(milliseconds=self.expires) if isinstance(self.expires, int) else self.expires
+
+    def check_expiry(self, job: str, enqueued_at: datetime | None) -> None:
+        """Raise EnqueueValueError if the job would expire while it waits to become due.
+
+        Without `enqueued_at`, only two durations or two times can be compared.
+        """
+        if self.expires is None or (enqueued_at is None and isinstance(self.expires, int) != (self.run_at is None)):
+            return
+        start = enqueued_at or EARLIEST
+        due_at, expires_at = self.run_at or start + timedelta(milliseconds=self.delay_ms or 0), self.expires_at(start)
+        if due_at > start and expires_at is not None and expires_at <= due_at:
+            option = "run_at" if self.run_at else "debounce" if self.debounce_ms else "delay"
+            raise EnqueueValueError(
+                f"job {job!r} could never run, because it expires before its {option} makes it due. A duration in "
+                f"expires counts from the enqueue; give a later expiry with using(expires=…)"
+            )
 
 
 _OPTIONS = frozenset(get_type_hints(EnqueueOptions))

@@ -53,6 +53,7 @@ def callback_of(then: object) -> Call:
             f"app.batch: the callback {call.job.name!r} is enqueued exactly once, after the batch, so it can't have a "
             f"key or a batch"
         )
+    call.request.check_expiry(call.job.name, None)
     return Call(call.job, call.request, call.options)
 
 

@@ -26,9 +26,13 @@ def enqueue(
 ) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
     """Insert jobs atomically. With `caller`, use its transaction and don't commit it.
 
-    Without a caller, the jobs are committed on return. Raises `EnqueueBusy`, the errors of `operation.run`, and any
-    error with which a feature rejects the enqueue.
+    Without a caller, the jobs are committed on return. Raises `EnqueueValueError`, `EnqueueBusy`, the errors of
+    `operation.run`, and any error with which a feature rejects the enqueue.
     """
+    now = db.clock.host_now()
+    for job, of_job in requests.items():
+        for request in of_job:
+            request.check_expiry(job.name, now)
     extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
     yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema for job in requests}, caller)
     insertions = _insertions(db, requests)
