@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.databases import Database
 from support.failures import database_error
 from support.live import Live
+from support.own import OwnMariaDB
 from support.proxy import Proxy
 from support.waiting import wait_until_async
 
@@ -206,3 +208,27 @@ def test_a_full_disk_is_not_reported_as_an_unreachable_server(url: str) -> None:
     assert "is out of disk space" in message
     assert "password" not in message
     assert "S3CR3T" not in message
+
+
+class _LoggingStatements(OwnMariaDB):
+    def command(self) -> list[str]:
+        return [*super().command(), "--log-bin=binlog", "--binlog-format=STATEMENT"]
+
+
+@pytest.mark.rest
+@pytest.mark.databases("mariadb", reason="V1: MySQL has the same rule, and starts slowly")
+def test_statement_based_logging_is_refused(dialect: str) -> None:  # contract: V1
+    server = _LoggingStatements()
+    try:
+        url = server.start().url
+        with closing(App(url.update_query_dict({"init_command": "SET sql_log_bin = 0"}))) as app:
+            app.migrate()
+        with closing(App(url)) as app:
+
+            @app.job(max_attempts=1, timeout=5)
+            def works() -> None: ...
+
+            with pytest.raises(UnsupportedDatabase, match="set binlog_format to ROW or MIXED"), app.worker_thread():
+                pass
+    finally:
+        server.remove()

@@ -25,7 +25,8 @@ def disconnect(alias):
             try:
                 cursor.execute("SELECT 1")
             finally:
-                if alias == "default":  # as when Django reconnects after a failed commit
+                if alias == "default":  # the server is down when Django reconnects, as after a failed commit
+                    app.database.vendor.connect = lambda _: vars(app.database.vendor).pop("connect") and 1 / 0
                     raise connections[alias].Database.OperationalError(2002, "Can't connect")
 """
 

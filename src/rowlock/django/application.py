@@ -20,8 +20,8 @@ from rowlock.app import App
 from rowlock.connections import Async, Sync
 from rowlock.databases import Databases
 from rowlock.declare.group import JobGroup
-from rowlock.django import begin_watch, registry, results
-from rowlock.django.config import Config, get_config
+from rowlock.django import registry, results, session_watch
+from rowlock.django.config import Config, get_config, routed_alias
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.databases import DjangoDatabases
 from rowlock.django.middleware import transaction_guard
@@ -201,7 +201,7 @@ class DjangoApp(App):
             # Without this, each thread's stale connection would fail one task after a database restart.
             entry["CONN_HEALTH_CHECKS"] = True
         self.database.vendor.configure_for_worker(entries[self.database.alias])
-        connection_created.connect(begin_watch.install)
+        connection_created.connect(session_watch.install)
 
     def _django_connections(self, ctx: Context) -> Any:
         job = self.declared_jobs.get(ctx.job) or next(each for each in self.subscriptions if each.name == ctx.job)
@@ -259,6 +259,8 @@ def get_app() -> DjangoApp:
 
 
 def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
+    if setting == "DATABASE_ROUTERS":
+        routed_alias.cache_clear()
     if setting in ("TASKS", "INSTALLED_APPS"):
         get_config.cache_clear()
         registry.discover.cache_clear()

@@ -50,9 +50,7 @@ class Config(NamedTuple):
 
     def database_alias(self) -> str:
         """Return the alias of the database that has Rowlock's tables. Raises `SettingsError`."""
-        from rowlock.django.models import Job  # needs the loaded apps
-
-        alias = self.options.get("DATABASE") or router.db_for_write(Job)
+        alias = self.options.get("DATABASE") or routed_alias()
         if alias not in connections:
             raise SettingsError(f"TASKS: the database {alias!r} isn't in DATABASES; use one of {list(connections)}")
         return alias
@@ -74,6 +72,17 @@ class Config(NamedTuple):
                 )
         database = {"default": {"auto_migrate": False, **given.get("database", {}).get("default", {})}}
         return Settings.load({**given, "database": database}).with_errors(self.options.get("ERRORS"))
+
+
+@cache
+def routed_alias() -> str:
+    """Return the database that the routers choose for jobs.
+
+    They are asked once, when Django starts. In a request they might choose its tenant's, which no worker serves.
+    """
+    from rowlock.django.models import Job  # needs the loaded apps
+
+    return router.db_for_write(Job)
 
 
 def require_installed() -> None:

@@ -113,7 +113,7 @@ class DjangoDatabase(Database):
 
     def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a store function on Django's connection, where it sees the caller's uncommitted jobs."""
-        with self.joined() as conn, qualifying(conn, self):
+        with self.joined() as conn, qualifying(conn, self), self.vendor.unicode(self.wrapper):
             return function(conn, self, *args, **kwargs)
 
     def install(self) -> None:

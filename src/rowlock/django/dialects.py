@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Generator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from datetime import UTC
 from typing import Any
 
 from sqlalchemy import URL, Engine, create_engine
 from typing_extensions import override
 
-from rowlock.django import begin_watch
+from rowlock.django.session_watch import watch_of
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store import sockets
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S
@@ -19,6 +20,11 @@ from rowlock.store.targets import Target
 
 class Vendor:
     """The base class for backend-specific behaviour. Its defaults suit the database servers."""
+
+    server_run: str | None = None
+    """A query whose row changes when the server restarts, or another takes its place. None without a server."""
+    killed: int | str | None = None
+    """The error code for a session that somebody has ended. A shutdown has it, too."""
 
     def url(self, wrapper: Any) -> URL:
         """Return the database's address, with the driver that Django uses."""
@@ -62,6 +68,10 @@ class Vendor:
     def before_task(self, raw: Any) -> None:
         """Prepare Django's driver connection for a transactional task."""
 
+    def unicode(self, wrapper: Any) -> AbstractContextManager[None]:
+        """Return a context manager in which Django's connection can send and receive all characters."""
+        return nullcontext()
+
     def autocommits(self, raw: Any) -> bool:
         """Return whether a driver connection is in autocommit mode, without a query."""
         raise NotImplementedError
@@ -87,6 +97,9 @@ class Vendor:
 
 class PostgreSQL(Vendor):
     """PostgreSQL with psycopg or psycopg2."""
+
+    server_run = "SELECT extract(epoch FROM pg_postmaster_start_time())::text"
+    killed = "57P01"
 
     @override
     def engine(self, wrapper: Any, **options: Any) -> Engine:
@@ -161,6 +174,10 @@ class PostgreSQL(Vendor):
 class MySQL(Vendor):
     """MySQL and MariaDB with mysqlclient or PyMySQL."""
 
+    # The upper bits of UUID_SHORT() are the server's id and the time of its start.
+    server_run = "SELECT CAST(CONCAT_WS(' ', HEX(@@hostname), @@port, UUID_SHORT() >> 24) AS CHAR)"
+    killed = 1927
+
     @override
     def connect(self, wrapper: Any) -> Any:
         params = {"connect_timeout": CONNECT_TIMEOUT_S, **wrapper.get_connection_params(), "charset": "utf8mb4"}
@@ -176,14 +193,33 @@ class MySQL(Vendor):
             sockets.remember(raw)
 
     @override
+    @contextmanager
+    def unicode(self, wrapper: Any) -> Generator[None]:
+        raw = wrapper.connection
+        if (charset := raw.character_set_name()) == "utf8mb4":
+            yield
+            return
+        with wrapper.wrap_database_errors, closing(raw.cursor()) as cursor:
+            cursor.execute("SELECT @@collation_connection")
+            collation = cursor.fetchone()
+            raw.set_character_set("utf8mb4")
+        try:
+            yield
+        finally:
+            with suppress(wrapper.Database.Error), closing(raw.cursor()) as cursor:  # Django replaces a broken one
+                raw.set_character_set(charset)
+                cursor.execute("SET collation_connection = %s", collation)
+
+    @override
     def autocommits(self, raw: Any) -> bool:
         return raw.get_autocommit()
 
     @override
     def in_transaction(self, wrapper: Any, has_raised: bool) -> bool:
-        raw = wrapper.connection
+        raw, watch = wrapper.connection, watch_of(wrapper)
+        may_have_begun, watch.may_have_begun = watch.may_have_begun, False
         # The watch doesn't see `callproc`, and a procedure that fails leaves its transaction open.
-        if not (begin_watch.may_have_begun(wrapper) or has_raised) and self.autocommits(raw):
+        if not (may_have_begun or has_raised) and self.autocommits(raw):
             return False
         try:
             with closing(raw.cursor()) as cursor:

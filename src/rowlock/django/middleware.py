@@ -11,12 +11,13 @@ from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 from rowlock.django.dialects import VENDORS
+from rowlock.django.session_watch import watch_of
 from rowlock.errors import TransactionMisuse
 
 
 @contextmanager
 def sync_connections() -> Generator[None]:
-    """Close this thread's broken and expired connections before and after the block."""
+    """Close this thread's broken, expired and changed connections before and after the block."""
     _close_old_connections()
     try:
         yield
@@ -104,6 +105,8 @@ def _close_all(has_raised: bool) -> TransactionMisuse | None:
     try:
         return _roll_back({}, has_raised)
     finally:
+        for wrapper in connections.all(initialized_only=True):
+            _drop_session_state(wrapper)
         connections.close_all()
 
 
@@ -111,5 +114,18 @@ def _close_old_connections() -> None:
     for wrapper in connections.all(initialized_only=True):
         if not wrapper.in_atomic_block:  # a transactional task's connection is checked before and after atomic()
             wrapper.queries_log.clear()
+            _drop_session_state(wrapper)
             with suppress(django.db.Error):
                 wrapper.close_if_unusable_or_obsolete()
+
+
+def _drop_session_state(wrapper: Any) -> None:
+    """Close a connection whose session a task may have changed. Only Django knows how to set one up."""
+    if wrapper.connection is not None and watch_of(wrapper).may_have_changed:
+        with suppress(django.db.Error, wrapper.Database.Error):
+            if wrapper.settings_dict["OPTIONS"].get("pool"):  # the pool would hand the session to the next task
+                wrapper.connection.close()
+            wrapper.close()
+    # django-tenants keeps the tenant in the wrapper, and selects it again in each new session.
+    if hasattr(wrapper, "set_schema_to_public"):
+        wrapper.set_schema_to_public()

@@ -114,7 +114,7 @@ class SharedDatabase(DjangoDatabase):
         return await sync_to_async(self._run_here)(function, args, kwargs)
 
     def _run_here(self, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
-        with self.begin() as conn, qualifying(conn, self):
+        with self.begin() as conn, qualifying(conn, self), self.vendor.unicode(self.wrapper):
             conn.info[JOINED] = True
             return function(conn, self, *args, **kwargs)
 

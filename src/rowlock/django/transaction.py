@@ -12,6 +12,8 @@ from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
 from rowlock.django.connection import causes
+from rowlock.django.dialects import vendor_of
+from rowlock.django.session_watch import watch_of
 from rowlock.errors import TransactionMisuse
 from rowlock.model.settlement import Settlement
 from rowlock.store.db import SqlContext
@@ -29,13 +31,22 @@ class AtomicTransaction(HandlerTransaction):
     def __init__(self, db: SqlContext, source: RecordSource, conn: Connection, wrapper: Any, atomic: ExitStack) -> None:
         super().__init__(db, source, conn)
         self._wrapper = wrapper
+        self._vendor = vendor_of(wrapper)
+        self._server_run: object = None
         self._atomic = atomic
         self._exited = self._committed = False
         wrapper.on_commit(self._on_commit)  # runs before the task's own callbacks
 
     @override
     def _prepare_session(self) -> None:
-        self.sync.info[INITIAL_STATE] = None  # the session's settings belong to Django
+        watch, connector = watch_of(self._wrapper), self.db.dialect.connector
+        if watch.initial is None or self.db.pooler:
+            watch.initial = connector.session_state(self.sync)
+        self.sync.info[INITIAL_STATE] = watch.initial
+        if connector.allow_idling:
+            self.sync.exec_driver_sql(connector.allow_idling)
+        if self._vendor.server_run:
+            self._server_run = self.sync.exec_driver_sql(self._vendor.server_run).scalar()
 
     @override
     def finish(self) -> None:
@@ -50,13 +61,28 @@ class AtomicTransaction(HandlerTransaction):
     def aborted_by_outage(self, error: BaseException) -> bool:
         driver_error: Any = self._wrapper.Database.Error
         # Check the whole exception chain, because Django's reconnect error can hide a failed commit's error.
-        return any(self._is_outage(each) for each in causes(error) if isinstance(each, driver_error))
+        chain: list[Any] = [each for each in causes(error) if isinstance(each, driver_error)]
+        errors, is_disconnected = self.db.dialect.errors, False
+        for cause in chain:
+            wrapped = DBAPIError.instance(None, None, cause, driver_error)
+            code = errors.code(wrapped)
+            if errors.is_failing(wrapped) and code != self._vendor.killed:
+                return True
+            # Treat errors without a server code as disconnects. A statement timeout has a code, so it fails the task.
+            if code in (None, self._vendor.killed) or self.sync.dialect.is_disconnect(cause, None, None):
+                is_disconnected = is_disconnected or is_outage(self.db, wrapped)
+        return is_disconnected and not self._is_open() and not self._server_is_up()
 
-    def _is_outage(self, cause: Any) -> bool:
-        wrapped, errors = DBAPIError.instance(None, None, cause, self._wrapper.Database.Error), self.db.dialect.errors
-        # Treat errors without a server code as disconnects. A statement timeout has a code, so it fails the task.
-        is_disconnect = self.sync.dialect.is_disconnect(cause, None, None) or errors.code(wrapped) is None
-        return errors.is_failing(wrapped) or (is_disconnect and is_outage(self.db, wrapped) and not self._is_open())
+    def _server_is_up(self) -> bool:
+        """Return whether the server on which the transaction began has been running since. This connects to it."""
+        if self._vendor.server_run is None:
+            return True
+        try:
+            with closing(self._vendor.connect(self._wrapper)) as raw, closing(raw.cursor()) as cursor:
+                cursor.execute(self._vendor.server_run)
+                return cursor.fetchone()[0] == self._server_run
+        except Exception:  # noqa: BLE001 - a custom backend may fail to get its credentials, for example
+            return False
 
     def _is_open(self) -> bool:
         """Return whether the transaction's connection responds. If so, the error came from another connection."""
@@ -71,11 +97,13 @@ class AtomicTransaction(HandlerTransaction):
 
     @override
     def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        with qualifying(self.sync, self.db):
+        with qualifying(self.sync, self.db), self._vendor.unicode(self._wrapper):
             return super()._settle(settlements)
 
     @override
     def commit(self) -> None:
+        if self.db.pooler and self._initial is not None and watch_of(self._wrapper).may_have_changed:
+            self._initial.reset_before_commit(self.sync)
         self._exited = True
         try:
             self._atomic.close()

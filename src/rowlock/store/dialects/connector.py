@@ -64,6 +64,9 @@ class ConnectorHooks(ABC):
         If a pooler shares the session with other clients, change nothing and set `db.pooler`.
         """
 
+    allow_idling: ClassVar[str | None] = None
+    """A statement that keeps the server from ending an idle transaction, for a session that belongs to a framework."""
+
     @abstractmethod
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         """Configure a handler's session, with only the settings that settling its job needs."""

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from sqlalchemy import Connection, text
 
-_NOT_DML = (
+NOT_DML = (
     r"^(?>[\s(]|/\*.*?\*/|--[^\n]*)*+"
     r"(?!SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH|SAVEPOINT|RELEASE|ROLLBACK|SHOW|SET STATEMENT)"
 )
@@ -17,7 +17,7 @@ _NOT_DML = (
 class SessionState:
     """A session's settings before any handler ran. SQLite can't reset them, so a changed connection is closed."""
 
-    irreversible: ClassVar[re.Pattern[str]] = re.compile(_NOT_DML, re.IGNORECASE | re.DOTALL)
+    irreversible: ClassVar[re.Pattern[str]] = re.compile(NOT_DML, re.IGNORECASE | re.DOTALL)
     """Statements that may change the session in a way that `reset` doesn't undo."""
     reset_undoes_listeners: ClassVar[bool] = False
     """Whether `reset` may also undo what the application's `connect` listeners have set."""
@@ -42,14 +42,18 @@ class SessionState:
 class MySQLSessionState(SessionState):
     """Session settings on MySQL and MariaDB. The drivers can't reset them, so a changed connection is closed."""
 
-    irreversible = re.compile(rf"{_NOT_DML}|:=|INTO\s*@|GET_LOCK|;\s*\S", re.IGNORECASE | re.DOTALL)
+    irreversible = re.compile(rf"{NOT_DML}|:=|INTO\s*@|GET_LOCK|;\s*\S", re.IGNORECASE | re.DOTALL)
+
+    _VARIABLES = (
+        *("time_zone", "sql_mode", "foreign_key_checks"),
+        *("character_set_client", "character_set_results", "collation_connection"),
+    )
 
     def __init__(self, conn: Connection) -> None:
         self._initial = self._read(conn)
 
-    @staticmethod
-    def _read(conn: Connection) -> tuple[Any, ...]:
-        return tuple(conn.exec_driver_sql("SELECT DATABASE(), @@time_zone, @@sql_mode, @@foreign_key_checks").one())
+    def _read(self, conn: Connection) -> tuple[Any, ...]:
+        return tuple(conn.exec_driver_sql(f"SELECT DATABASE(), @@{', @@'.join(self._VARIABLES)}").one())
 
     def use_schema(self, conn: Connection, quoted: str) -> None:
         conn.exec_driver_sql(f"USE {quoted}")
@@ -59,7 +63,7 @@ class MySQLSessionState(SessionState):
             database, *variables = self._initial
             if database is not None:
                 conn.exec_driver_sql(f"USE {conn.dialect.identifier_preparer.quote_identifier(database)}")
-            conn.exec_driver_sql("SET time_zone = %s, sql_mode = %s, foreign_key_checks = %s", tuple(variables))
+            conn.exec_driver_sql(f"SET {', '.join(f'{name} = %s' for name in self._VARIABLES)}", tuple(variables))
 
     def reset(self, conn: Connection) -> bool:
         # Compare the settings, because SQL on a raw driver cursor bypasses the `irreversible` check.

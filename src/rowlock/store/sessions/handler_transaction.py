@@ -186,8 +186,8 @@ class HandlerTransaction:
                 raise
             raise TransactionMisuse(
                 "the handler ended or broke its own transaction: by COMMIT or ROLLBACK, by DDL where that commits, "
-                "or by a statement that failed. Let Rowlock end the transaction, and put a savepoint around "
-                "statements that may fail"
+                "by a statement that failed, or by losing its connection while the server was up. Let Rowlock end the "
+                "transaction, and put a savepoint around statements that may fail"
             ) from error
         self._restore_for_settlement()
 

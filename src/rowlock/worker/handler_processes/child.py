@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextvars
 import importlib
 import logging
 import os
@@ -75,7 +76,8 @@ class Handlers:
         setup: Setup = pickle.load(self._from_worker)  # noqa: S301 - sent by our own worker
         self._send(_run_for_reply(lambda: self._set_up(setup)))
         while isinstance(call := self._calls.get(), Call):
-            ended = _run_for_reply(lambda call=call: self._run(call))
+            # Each call has its own context, so the next one doesn't see the context variables that this one sets.
+            ended = _run_for_reply(lambda call=call: contextvars.Context().run(self._run, call))
             self._context = None
             self._send(ended._replace(memory_mb=memory_mb()))
         # Run the `atexit` functions directly. A normal exit would first wait for threads that handlers left running.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy.engine import Connection
@@ -21,6 +21,24 @@ if TYPE_CHECKING:
 def _wait_s(db: DialectContext) -> int:
     """Return the lock timeout, rounded up to whole seconds."""
     return max(1, -(-db.wait_ms // 1000))
+
+
+def _idling() -> str:
+    """Return the settings that keep the server from ending a session, and releasing its locks, while a handler runs."""
+    idle = ", ".join(f"idle_{kind}transaction_timeout = {LONGEST_HOLD_S}" for kind in ("", "readonly_", "write_"))
+    longest = f"CAST(GREATEST(@@SESSION.wait_timeout, {LONGEST_HOLD_S}) AS UNSIGNED)"  # MySQL refuses a decimal
+    return f"wait_timeout = {longest} /*M! , {idle} */"  # only MariaDB executes /*M! */
+
+
+def _logs_statements(connection: Any) -> bool:
+    """Return whether the session's writes go to the binary log as statements."""
+    with closing(connection.cursor()) as cursor:
+        # MySQL has deprecated the variable. Unlike SELECT, SHOW also works without it.
+        cursor.execute("SHOW SESSION VARIABLES LIKE 'binlog_format'")
+        if [value for _, value in cursor.fetchall()] != ["STATEMENT"]:
+            return False
+        cursor.execute("SELECT @@log_bin AND @@sql_log_bin")
+        return bool(cursor.fetchone()[0])
 
 
 class MySQLConnector(DialectPart, ConnectorHooks):
@@ -49,7 +67,13 @@ class MySQLConnector(DialectPart, ConnectorHooks):
                 f"the connections of this engine use {charset}, which would corrupt other characters in payloads; "
                 f"create the engine with ?charset=utf8mb4"
             )
-        return server.dialect_of(version)
+        dialect = server.dialect_of(version)
+        if _logs_statements(connection):
+            raise UnsupportedDatabase(
+                "this server has binlog_format = STATEMENT, with which it refuses all writes under READ COMMITTED, and "
+                "Rowlock needs that isolation level; set binlog_format to ROW or MIXED"
+            )
+        return dialect
 
     def on_connect(self, connection: Any, db: DialectContext) -> None:
         cursor = connection.cursor()
@@ -74,13 +98,11 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     session_state: ClassVar[type[SessionState]] = MySQLSessionState
 
+    allow_idling: ClassVar[str | None] = f"SET SESSION {_idling()}"
+
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
-        # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its
-        # locks. Only MariaDB executes /*M! */.
-        idle = ", ".join(f"idle_{kind}transaction_timeout = {LONGEST_HOLD_S}" for kind in ("", "readonly_", "write_"))
-        longest = f"CAST(GREATEST(@@SESSION.wait_timeout, {LONGEST_HOLD_S}) AS UNSIGNED)"  # MySQL refuses a decimal
         cursor = connection.cursor()
-        cursor.execute(f"SET SESSION time_zone = '+00:00', wait_timeout = {longest} /*M! , {idle} */")
+        cursor.execute(f"SET SESSION time_zone = '+00:00', {_idling()}")
         cursor.close()
 
     def driver_autocommits(self, raw: Any) -> bool:

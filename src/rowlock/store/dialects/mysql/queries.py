@@ -195,10 +195,15 @@ def is_ascii(params: Mapping[str, Any]) -> bool:
 
 
 def as_bytes(statement: str, params: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Convert non-ASCII string parameters to UTF-8 bytes, because a session without utf8mb4 would corrupt them."""
+    """Send non-ASCII strings as the hex digits of their UTF-8, because a session without utf8mb4 would corrupt them.
+
+    Plain bytes aren't safe either: mysqlclient sends them as a string in the session's character set.
+    """
     other = {name: value for name, value in params.items() if isinstance(value, str) and not value.isascii()}
-    marked = re.sub(r"%\((\w+)\)s", lambda m: f"CONVERT({m[0]} USING utf8mb4)" if m[1] in other else m[0], statement)
-    return marked, {**params, **{name: value.encode() for name, value in other.items()}}
+    marked = re.sub(
+        r"%\((\w+)\)s", lambda m: f"CONVERT(UNHEX({m[0]}) USING utf8mb4)" if m[1] in other else m[0], statement
+    )
+    return marked, {**params, **{name: value.encode().hex() for name, value in other.items()}}
 
 
 def may_be_long(params: Mapping[str, Any], rows: int) -> bool:

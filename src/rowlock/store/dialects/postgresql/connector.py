@@ -42,16 +42,19 @@ def _own_settings(wait_ms: int, overrides: Mapping[str, str], *, local: bool) ->
     return "SELECT " + ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
 
 
+# The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its locks.
+# The TCP keepalives detect a dead worker host after 25 s instead of the default two hours.
+_IDLING = dict.fromkeys(
+    ("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"), f"{LONGEST_HOLD_S}s"
+) | {"tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5", "tcp_keepalives_count": "3"}
+
+
 def _of_handlers(overrides: Mapping[str, str], *, local: bool) -> str:
     """Return the statement that configures a session that runs handlers or holds claims."""
-    # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its
-    # locks. The TCP keepalives detect a dead worker host after 25 s instead of the default two hours.
-    settings = dict.fromkeys(
-        ("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"), f"{LONGEST_HOLD_S}s"
-    )
-    settings |= {"timezone": "UTC", "tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5"}
-    settings["tcp_keepalives_count"] = "3"
-    settings |= overrides
+    return _set_known({**_IDLING, "timezone": "UTC", **overrides}, local=local)
+
+
+def _set_known(settings: Mapping[str, str], *, local: bool) -> str:
     changes = (  # older servers lack some of these settings
         f"CASE WHEN current_setting('{name}', true) IS NOT NULL THEN set_config('{name}', '{value}', {local}) END"
         for name, value in settings.items()
@@ -113,6 +116,8 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
 
     session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
     handler_session: ClassVar[str | None] = _of_handlers({}, local=True)
+    # The timer of `transaction_timeout` runs since BEGIN, and only 0 stops it.
+    allow_idling: ClassVar[str | None] = _set_known({**_IDLING, "transaction_timeout": "0"}, local=True)
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _of_handlers(self.session_overrides, local=False))

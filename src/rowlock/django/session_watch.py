@@ -1,0 +1,50 @@
+"""Notice the statements of a task that may change its database session, or begin a transaction."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from rowlock.store.dialects.session_state import NOT_DML, SessionState
+
+_MAY_BEGIN = re.compile(r"\b(?:BEGIN|TRANSACTION|XA|CALL|EXECUTE)\b(?!`)", re.IGNORECASE)  # not a quoted column
+_MAY_CHANGE = re.compile(
+    rf"{NOT_DML}(?!BEGIN|COMMIT|SET\s+(?:CONSTRAINTS|TRANSACTION)\b)"
+    r"|;\s*\S|:=|INTO\s*(?:@|TEMP(?:ORARY)?\s)|GET_LOCK|set_config|advisory_lock",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class Watch:
+    """An execute wrapper that knows what has happened on one of Django's connections since it was opened."""
+
+    def __init__(self, vendor: str) -> None:
+        self.may_have_begun = False
+        """Whether a statement may have begun a transaction on MySQL. Unlike other drivers, mysqlclient can't tell."""
+        self.may_have_changed = False
+        """Whether a statement may have changed the session's settings, temporary tables or locks."""
+        self.initial: SessionState | None = None
+        """The session's settings, once a transactional task has read them."""
+        self._is_mysql = vendor == "mysql"
+
+    def __call__(self, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
+        """Look at a statement, and execute it."""
+        self.may_have_begun = self.may_have_begun or (self._is_mysql and bool(_MAY_BEGIN.search(str(sql))))
+        self.may_have_changed = self.may_have_changed or bool(_MAY_CHANGE.search(str(sql)))
+        return execute(sql, *rest)
+
+
+def install(*, connection: Any, **_kwargs: object) -> None:
+    """Watch a new connection. This is the last receiver of `connection_created`, so what the others set is initial."""
+    others = [each for each in connection.execute_wrappers if not isinstance(each, Watch)]
+    connection.execute_wrappers[:] = [Watch(connection.vendor), *others]  # an open `execute_wrapper()` pops the last
+
+
+def watch_of(wrapper: Any) -> Watch:
+    """Return the watch of a connection. If it was opened before the worker started, anything may have happened."""
+    watch = next((each for each in wrapper.execute_wrappers if isinstance(each, Watch)), None)
+    if watch is None:
+        watch = Watch(wrapper.vendor)
+        watch.may_have_begun = watch.may_have_changed = True
+    return watch
