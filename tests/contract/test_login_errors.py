@@ -10,8 +10,8 @@ from sqlalchemy.engine import URL
 
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable, LoginRefused
-from rowlock.worker.process.startup import planned, prepare
 from support.databases import Database
+from support.starting import prepare
 from support.urls import plain
 
 CHANGES = [{"username": "rl_nobody", "password": "S3CR3T"}, {"database": "rl_nowhere"}]
@@ -33,7 +33,7 @@ async def test_each_driver_distinguishes_a_refused_login_from_an_outage(
         with pytest.raises(LoginRefused) as on_loop:
             await app.amigrate()
         with pytest.raises(LoginRefused):
-            await prepare(app, planned(app), wait=True)
+            await prepare(app, wait=True)
     finally:
         await app.aclose()
     for refused in (sync, on_loop):

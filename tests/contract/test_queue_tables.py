@@ -16,10 +16,10 @@ from rowlock import Ack, App, Backoff, Context, Dead, Drop, Outcome, Retry, Snoo
 from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.store.admin.pause import paused
 from rowlock.worker.process import startup
-from rowlock.worker.process.startup import planned, prepare
 from support.databases import Database
 from support.live import Live, hang_until_timeout
 from support.queue_tables import FORMS, Queue, skip_missing
+from support.starting import prepare
 from support.waiting import wait_until_async, work_for
 
 
@@ -344,8 +344,8 @@ async def test_a_start_waits_for_a_table_that_somebody_alters(
         with engine.begin() as other:
             other.execute(sa.text("LOCK TABLE mail IN ACCESS EXCLUSIVE MODE"))
             with pytest.raises(DatabaseUnavailable, match=r"'mail' .* is kept locked by another session"):
-                await prepare(live.app, planned(live.app))
-            starting = asyncio.create_task(prepare(live.app, planned(live.app), wait=True))
+                await prepare(live.app)
+            starting = asyncio.create_task(prepare(live.app, wait=True))
             await wait_until_async(lambda: "waiting until it is available" in caplog.text)
             assert not starting.done()
         await starting
@@ -368,7 +368,7 @@ async def test_startup_is_retried_after_its_session_is_killed(
         return paused(conn, db)
 
     monkeypatch.setattr(startup, "paused", cut_off)
-    await prepare(live.app, planned(live.app), wait=True)
+    await prepare(live.app, wait=True)
     await live.app.aclose()
     assert not ends
     assert "waiting until it is available" in caplog.text

@@ -9,8 +9,8 @@ import sqlalchemy as sa
 
 from rowlock import AdvisoryLock, QueueTable
 from rowlock.errors import DatabaseUnavailable
-from rowlock.worker.process import startup
 from support.proxy import Proxy
+from support.starting import prepare
 
 
 # contract: K2, M5
@@ -32,7 +32,7 @@ async def test_each_lost_reply_is_an_outage(app_factory, jobs, database_url: str
             app = app_factory(jobs, url=proxy.url, migrate=False)
             proxy.after(b"", "reset", skip=request)
             try:
-                await startup.prepare(app, startup.planned(app))
+                await prepare(app)
             except DatabaseUnavailable:
                 pass
             finally:
