@@ -321,7 +321,7 @@ class OwnMySQL(OwnServer):
         cached = CACHE / f"mysql-{key[:12]}"
         with FileLock(cached.with_suffix(".lock")):
             if cached.exists():
-                shutil.copytree(cached, self.data)
+                shutil.copytree(cached, self.data, dirs_exist_ok=True)  # the folder may be a mount point
                 return
             self._initialize()
             (self.data / "auto.cnf").unlink()  # each copy gets its own server_uuid
