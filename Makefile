@@ -11,6 +11,7 @@
 #   make lock       updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
 #   make demo       two workers, one of which is killed; INPUT=path names a folder of Markdown
 #   make mutants    mutation tests: removes each ownership check in a copy, and shows which test fails
+#                   ARGS=--chaos plants bugs instead, and shows which rule of `make chaos` finds each
 #   make chaos      a mixed workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
 #   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
 #   make bench      compares with other libraries         ARGS="…" is passed to pytest, the demo or the bench

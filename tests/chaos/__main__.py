@@ -1,6 +1,6 @@
 """Run a mixed workload under random faults, check the outcome, and write a report.
 
-Faults go on until every given minimum is reached, or for 60 seconds if none is given.
+After a phase without faults, faults go on until every given minimum is reached. Without one, the workload takes 60 s.
 The exit code is 0 without violations, 1 with violations, and 2 if the run couldn't start.
 """
 
@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from chaos import checker, report, targets
+from chaos.config import QUIET
 from chaos.history import History
 from chaos.run import Options, Run
 from support.own import CannotStart
@@ -40,11 +41,20 @@ def parse() -> tuple[targets.Target, Options]:
     add("--target", choices=targets.TARGETS, help="a database that the run starts and removes (default: postgresql)")
     add("--url", default=os.environ.get("ROWLOCK_CHAOS_URL"), help="your server; the run creates a database there")
     add("--seed", type=int, default=secrets.randbelow(1_000_000), help="chooses jobs and faults (default: random)")
-    add("--duration", type=duration, default=0, help="the minimum time with faults: 90, 90s, 5m or 1h")
+    add("--duration", type=duration, default=0, help="the minimum time of the workload: 90, 90s, 5m or 1h")
+    add(
+        "--quiet",
+        type=int,
+        default=QUIET,
+        metavar="SECONDS",
+        help=f"the first phase, without faults (default: {QUIET})",
+    )
     add("--jobs", **minimum, help="the minimum number of committed jobs")
     add("--faults", **minimum, help="the minimum number of faults")
     add("--target-faults", **minimum, help="the minimum number of faults of the database itself")
-    add("--rate", type=positive_integer, default=900, metavar="N", help="the maximum jobs a second (default: 900)")
+    add(
+        "--rate", type=positive_integer, default=300, metavar="N", help="the maximum plain jobs a second (default: 300)"
+    )
     add("--only", action="append", default=[], metavar="FAULT", help="inject only this kind of fault; can be repeated")
     add("--output", type=Path, metavar="FOLDER", help="a new folder for the report and logs (default: in chaos-out/)")
     values = vars(parser.parse_args())

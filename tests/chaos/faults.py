@@ -54,6 +54,7 @@ class Injector:
                         return
                     start = time.monotonic()
                     detail = self.faults[kind](Random(random.random()))
-                if detail is not None:
-                    self.count += 1
-                    log.write("fault", kind=kind, start=start, detail=detail)
+                self.count += detail is not None
+                # A fault that didn't trigger can still have disturbed something, so the checker gets it, too.
+                event = "missed" if detail is None else "fault"
+                log.write(event, kind=kind, component=self.name, start=start, detail=detail)

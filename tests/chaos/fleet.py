@@ -10,14 +10,16 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from random import Random
 
+from chaos import aims
+from chaos.config import LEASE, Config
 from chaos.effects import EffectsLog
 from chaos.faults import Fault
-from chaos.workload import LEASE, Config
+from support.waiting import TookTooLong, wait_until
 from support.zygote import TESTS, Forked
 
 EXIT_TIMEOUT = 120
@@ -33,6 +35,7 @@ class Host:
         self._starts = 0
         self._temporary = tempfile.mkdtemp(dir=scratch)
         self._skew = scratch / f"{name}.skew"
+        self._points = Path(tempfile.mkdtemp(dir=scratch))
         self.start()
 
     def start(self) -> None:
@@ -42,6 +45,8 @@ class Host:
         environment = os.environ | {
             "CHAOS_CONFIG": json.dumps(asdict(self._config)),
             "CHAOS_SKEW": str(self._skew),
+            "CHAOS_POINTS": str(self._points),
+            "CHAOS_STATEMENTS": str(self._scratch / "statements"),
             "TMPDIR": self._temporary,
         }
         arguments = ["-m", "chaos.worker", *(f"--queue={queue}" for queue in self._queues)]
@@ -107,6 +112,19 @@ class Host:
     def faults(self) -> dict[str, Fault]:
         return {"worker-sigkill": self._sigkill, "worker-sigstop": self._sigstop, "worker-sigterm": self._sigterm}
 
+    def stop_at(self, aim: str, random: Random, *, kill: bool) -> str | None:
+        """Let the worker stop itself at a fault point. Then kill it, or freeze it until its leases have expired."""
+        if not aims.arm(self._points, [aim], 4):
+            return None
+        with suppress(TookTooLong):  # if we froze it first, it would stop again after our SIGCONT
+            wait_until(self._is_stopped, 30)
+        if kill:
+            return f"{self._sigkill(random)}, at {aim}"
+        return f"{self._freeze(1.5 * LEASE)}, at {aim}"
+
+    def _is_stopped(self) -> bool:
+        return self._process.poll() is not None or ") T " in Path(f"/proc/{self._process.pid}/stat").read_text()
+
     def _sigkill(self, random: Random) -> str:
         self.kill()
         # Without the old lock file, the replacement has no proof of the death, and the leases must expire.
@@ -116,9 +134,12 @@ class Host:
         return f"{self.name}, replaced on {'another' if moved else 'the same'} machine"
 
     def _sigstop(self, random: Random) -> str:
+        return self._freeze(LEASE * random.choice([0.1, 0.3, 0.6, 1, 1.4, 2.2]))
+
+    def _freeze(self, seconds: float) -> str:
         self._process.send_signal(signal.SIGSTOP)
         start = time.monotonic()
-        time.sleep(LEASE * random.choice([0.1, 0.3, 0.6, 1, 1.4, 2.2]))
+        time.sleep(seconds)
         self._log.write("pause", worker=self._process.pid, start=start)
         self._process.send_signal(signal.SIGCONT)
         return self.name
@@ -132,8 +153,8 @@ class Host:
 class Fleet:
     """All hosts, and the faults that concern more than one."""
 
-    def __init__(self, hosts: Sequence[Host]) -> None:
-        self.hosts = hosts
+    def __init__(self, hosts: Sequence[Host], scratch: Path) -> None:
+        self.hosts, self._statements = hosts, scratch / "statements"
         self.release = 0
         """The newest release. Producers enqueue its job before any worker knows it."""
 
@@ -155,6 +176,20 @@ class Fleet:
             for host in self.hosts:
                 host.start()
         return "SIGKILL of every worker"
+
+    def freeze_at_commit(self, random: Random) -> str | None:
+        return self._stop_at(aims.COMMIT, random, kill=False)
+
+    def stop_at_point(self, random: Random) -> str | None:
+        return self._stop_at(random.choice(aims.POINTS), random, kill=random.random() < 0.5)
+
+    def _stop_at(self, aim: str, random: Random, *, kill: bool) -> str | None:
+        host = random.choice(self.hosts)
+        with host.reserved():
+            return host.stop_at(aim, random, kill=kill)
+
+    def cut_statements(self, random: Random) -> str | None:
+        return ", ".join(aims.arm(self._statements, list(aims.STATEMENTS), 2.5)) or None
 
     def skew_clock(self, random: Random) -> str:
         host, seconds = random.choice(self.hosts), random.choice([-1, 1]) * random.choice([5, 90, 3_600, 200_000])

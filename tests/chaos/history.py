@@ -1,12 +1,14 @@
 """The evidence of a run: its effects log and its tables, indexed for the checker. Standard library only.
 
-There are two clocks, and no rule compares one with the other. The log has the monotonic clock of the workers' machine,
-and the tables have the database's clock.
+There are two clocks. The log has the monotonic clock of the workers' machine, and the tables have the database's clock.
+`History.local` converts, and is off by at most `History.clock_error`.
 """
 
 from __future__ import annotations
 
 import json
+import math
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -14,7 +16,10 @@ from pathlib import Path
 from types import SimpleNamespace as Row
 from typing import Any, TypeVar
 
+from chaos.causes import Causes
+
 T = TypeVar("T")
+ITEM_DEFAULTS = dict.fromkeys(("key", "delay", "run_at", "expires", "timeout", "lock", "queue", "priority", "headers"))
 
 
 def group(values: Iterable[T], key: Callable[[T], Any]) -> defaultdict[Any, list[T]]:
@@ -34,6 +39,12 @@ class Request:
     ack: Row | None
     committed: bool
     schema: str | None
+    at: float
+
+    @property
+    def end(self) -> float:
+        """A time by which the request had committed."""
+        return self.ack.at if self.ack else math.inf
 
 
 @dataclass(slots=True)
@@ -48,40 +59,69 @@ class Execution:
     item: str | None
     start: float
     end: float | None
-    returned: bool
+    outcome: str | None
+    """returned, a step of its script, stopped (cancelled by the worker), or error."""
     schema: str | None = None
     run_at: float | None = None
+    queue: str | None = None
+    key: str | None = None
+    header: str | None = None
     counts: dict[str, int] | None = None
 
+    @property
+    def returned(self) -> bool:
+        return self.outcome == "returned"
+
     def belongs_to(self, attempt: int, worker_name: str) -> bool:
-        """Return whether the tables mean this execution's claim. They name a worker `host:pid-random`."""
-        return self.attempt == attempt and f":{self.worker}-" in worker_name
+        """Return whether the tables mean this execution's claim."""
+        return self.attempt == attempt and self.worker == pid_of(worker_name)
+
+
+def pid_of(worker_name: str) -> int:
+    """Return the process id of a worker. The tables name it `host:pid-random`."""
+    return int(re.findall(r":(\d+)-", worker_name)[-1])
 
 
 class History:
-    """Everything that is known about a finished run."""
+    """Everything that is known about a finished run.
+
+    An *item* is a job or a row as its producer asked for it: its arguments and options, and its `request`.
+    """
 
     def __init__(self, events: list[dict[str, Any]], tables: dict[str, list[dict[str, Any]]]) -> None:
         self.events = group((Row(**each) for each in sorted(events, key=lambda e: e["at"])), lambda e: e.event)
         self.tables = {name: [Row(**row) for row in rows] for name, rows in tables.items()}
-        [self.setup], [self.drain] = self.events["setup"], self.events["drain"]
+        [self.setup], [self.drain], [begin] = self.events["setup"], self.events["drain"], self.events["faults_begin"]
+        self.faults_begin: float = begin.at
+        self.causes = Causes(self.events, self.setup.beat)
+        clock = min(self.events["clock"], key=lambda each: each.at - each.sent)
+        self._offset = clock.database_time - clock.at
+        self.clock_error = clock.at - clock.sent + 0.1
         queue_tables = self.setup.queue_tables
 
         rows = sorted(tables["rowlock_job"], key=lambda row: row["id"])
-        self.jobs = {row["id"]: Row(**row, item=json.loads(row["payload"]).get("item")) for row in rows}
+        self.jobs = {row["id"]: _job(row) for row in rows}
         self.jobs_by_item = group(self.jobs.values(), lambda job: job.item)
         self.jobs_by_name = group(self.jobs.values(), lambda job: job.job)
         self.rows_by_item = group((row for name in queue_tables for row in self.tables[name]), lambda row: row.item)
         self.effects_by_item = group(self.tables["chaos_effect"], lambda row: row.item)
         self.failed_attempts = group(self.tables["rowlock_attempt"], lambda row: row.job_id)
         self.results = {row.job_id: json.loads(row.value) for row in self.tables["rowlock_result"]}
+        renewals = sorted(tuple(lease) for each in self.events["renewals"] for lease in each.leases)
+        self._renewed_until = {(id, claimed_at): until for id, claimed_at, until in renewals}
 
         self.executions = {each.id: each for each in self._executions()}
         self.executions_by_item = group(self.executions.values(), lambda each: each.item)
         of_jobs = (each for each in self.executions.values() if each.name not in queue_tables)
         self.executions_by_job = group(of_jobs, lambda each: each.job_id)
+        settlements = (each for each in self.events["settled"] if each.name not in queue_tables)
+        self.settlements = group(settlements, lambda each: each.job_id)
+        self.requeues = group(self.events["requeue"], lambda each: each.item)
+        self.cancels = {each.item: each for each in self.events["cancel"]}
+
         self.requests = list(self._requests())
-        self.committed_items = [item for request in self.requests if request.committed for item in request.items]
+        self.items = {item.id: item for request in self.requests for item in request.items}
+        self.committed_items = [item for item in self.items.values() if item.request.committed]
 
     @classmethod
     def load(cls, folder: Path) -> History:
@@ -93,25 +133,66 @@ class History:
         ends = {end.id: end for end in self.events["end"]}
         for start in self.events["start"]:
             fields = {name: value for name, value in vars(start).items() if name not in {"event", "at"}}
-            end = ends.get(start.id, Row(at=None, returned=False))
-            yield Execution(**fields, start=start.at, end=end.at, returned=end.returned)
+            end = ends.get(start.id, Row(at=None, outcome=None))
+            yield Execution(**fields, start=start.at, end=end.at, outcome=end.outcome)
 
     def _requests(self) -> Iterator[Request]:
         acks = {ack.id: ack for ack in self.events["ack"]}
         commits = {row.request for row in self.tables["chaos_commit"]}
-        for request in self.events["request"]:
-            items = [Row(**{"key": None, "delay": None, **item}) for item in request.items]
-            if request.mode == "autocommit":  # all or nothing, so one job proves the commit
-                stored = any(self.jobs_by_item[item.id] for item in items)
+        for logged in self.events["request"]:
+            if logged.mode in {"autocommit", "cut"}:  # all or nothing, so one job proves the commit
+                stored = any(self.jobs_by_item[item["id"]] for item in logged.items)
             else:
-                stored = request.mode == "commit" and request.id in commits
-            ack, schema = acks.get(request.id), getattr(request, "schema", None)
-            yield Request(request.id, request.kind, items, ack, stored or ack is not None, schema)
+                stored = logged.mode == "commit" and logged.id in commits
+            ack = acks.get(logged.id)
+            request = Request(logged.id, logged.kind, [], ack, stored or ack is not None, logged.schema, logged.at)
+            request.items = [Row(**{**ITEM_DEFAULTS, "script": [], **item}, request=request) for item in logged.items]
+            yield request
+
+    def local(self, database_time: float) -> float:
+        """Convert a time of the tables to the log's clock."""
+        return database_time - self._offset
+
+    def option(self, item: Row, name: str) -> Any:
+        """Return an option as the enqueue gave it, or else as the job declares it."""
+        given = getattr(item, name, None)
+        return self.declared(item.name).get(name) if given is None else given
+
+    def declared(self, job: str) -> dict[str, Any]:
+        return self.setup.jobs.get(job, self.setup.defaults)
+
+    def committed_jobs(self, prefix: str = "") -> Iterator[tuple[Row, Row]]:
+        """Yield each committed item whose name begins with `prefix`, together with its job."""
+        for item in self.committed_items:
+            if item.name.startswith(prefix):
+                yield from ((item, job) for job in self.jobs_by_item[item.id])
+
+    def span(self, job: Row) -> tuple[float, float]:
+        """Return when the job was created, and when it ended."""
+        return self.local(job.created_at), self.local(job.finished_at) if job.finished_at else math.inf
+
+    def lease_end(self, job: Row, attempt: Row) -> float:
+        """Return a time of the database until which an attempt certainly had a lease, unless its worker died."""
+        first = attempt.started_at + self.declared(job.job)["lease"]
+        return self._renewed_until.get((job.id, attempt.started_at), first)
+
+    def was_interrupted(self, job: Row) -> bool:
+        """Return whether an attempt of the job lost its lease, or was handed back."""
+        return any(each.outcome in {"lost", "interrupted"} for each in self.failed_attempts[job.id])
 
     def execution_of(self, job: Row, attempt: int, worker: str) -> Execution | None:
         return next((each for each in self.executions_by_job[job.id][::-1] if each.belongs_to(attempt, worker)), None)
 
+    def last_execution(self, job: Row) -> Execution | None:
+        """Return the execution of the job's last claim."""
+        return self.execution_of(job, job.attempt, job.claimed_by) if job.claimed_by else None
+
     def successful_execution(self, job: Row) -> Execution | None:
         """Return the execution of a succeeded job's last claim, if its handler returned."""
-        found = self.execution_of(job, job.attempt, job.claimed_by) if job.state == "succeeded" else None
+        found = self.last_execution(job) if job.state == "succeeded" else None
         return found if found and found.returned else None
+
+
+def _job(row: dict[str, Any]) -> Row:
+    arguments = json.loads(row["payload"])
+    return Row(**row, arguments=arguments, item=arguments.get("item"))

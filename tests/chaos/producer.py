@@ -1,20 +1,30 @@
-"""Enqueues the workload as a web application would. It logs each request before sending it, and then the reply."""
+"""Enqueues as a web application would. It logs each request before sending it, and then the reply."""
 
 from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
 from random import Random
 from typing import Any
 
 import sqlalchemy as sa
 
-from chaos import workload
+from chaos import aims, tables, workload
+from chaos.config import Config
 from chaos.effects import EffectsLog
 from chaos.targets import create_engine
-from rowlock import Call, RowlockError
+from rowlock import Call, Enqueued, RowlockError
+
+ERRORS = (RowlockError, sa.exc.SQLAlchemyError)
+MODES = {"commit": 12, "rollback": 1, "savepoint-rollback": 1, "autocommit": 6}
+"""How a request ends, with its weight."""
+
+_cut = threading.local()
 
 
 @dataclass
@@ -27,121 +37,155 @@ class Item:
     options: dict[str, Any] = field(default_factory=dict)
 
 
-class Producer:
-    """One client. `release` returns the newest release."""
+Request = tuple[str, list[Item]]
+"""A kind, which is "jobs", "rows" or "batch", and its items."""
 
-    def __init__(self, name: str, config: workload.Config, log: EffectsLog, seed: int, release: Callable[[], int]):
-        self.name, self._config, self._log, self._release = name, config, log, release
-        self._random = Random(f"{seed} {name}")
-        self._ids = (f"{name}-{number}" for number in itertools.count())
-        self._app = workload.create_app(config)
-        self._engine = create_engine(config.url)
+
+class Abandon(Exception):
+    """Leaves the block of a batch."""
+
+
+def _is_second_insert(statement: str) -> bool:
+    if not getattr(_cut, "inserts_left", 0) or not statement.lstrip().startswith(("INSERT INTO", "WITH")):
+        return False
+    _cut.inserts_left -= "rowlock_" in statement
+    return not _cut.inserts_left
+
+
+class Client:
+    """An application with its connections, which several producers share."""
+
+    def __init__(self, config: Config, cleanup: ExitStack) -> None:
+        self.config = config
+        self.app = cleanup.enter_context(closing(workload.create_app(config)))
+        self.engine = create_engine(config.url)
+        cleanup.callback(self.engine.dispose)
+
+
+def enable_cuts() -> None:
+    """Make the mode "cut" work in this process."""
+    aims.cut_statements(_is_second_insert)
+
+
+class Producer:
+    """One thread of a client. `release` returns the newest release."""
+
+    def __init__(self, name: str, client: Client, log: EffectsLog, seed: int, release: Callable[[], int]) -> None:
+        self.name, self.log, self.release = name, log, release
+        self.config, self.app, self.engine = client.config, client.app, client.engine
+        self.random = Random(f"{seed} {name}")
+        self.ids = (f"{name}-{number}" for number in itertools.count())
         self.jobs = 0
         """How many jobs certainly exist. Rows of queue tables, and jobs with keys, don't count."""
 
-    def run(self, rate: float, has_room: Callable[[], bool], stop: threading.Event) -> None:
-        """Enqueue at most `rate` jobs a second while `has_room`, until `stop` is set."""
-        for cycle in itertools.count():
-            requests = list(self._requests(cycle))
-            self._random.shuffle(requests)
+    def run(
+        self,
+        sources: Sequence[Callable[[Producer], Iterable[Request]]],
+        rate: Callable[[], float],
+        has_room: Callable[[], bool],
+        stop: threading.Event,
+    ) -> None:
+        """Send each source's requests again and again: at most `rate()` items a second, and only while `has_room`."""
+        while True:
+            requests = [request for source in sources for request in source(self)]
+            self.random.shuffle(requests)
             for kind, items in requests:
                 while not has_room() and not stop.wait(0.1):
                     pass
-                if stop.wait(len(items) / rate):
-                    self._app.close()
-                    self._engine.dispose()
+                if stop.wait(len(items) / rate()):
                     return
-                with self._app.in_schema(schema := self._schema(items[0].name)):
-                    self._send(kind, items, schema)
+                with self.app.in_schema(schema := self._schema(items[0].name)):
+                    self.send(items, kind, self._mode(kind, items), schema)
 
     def _schema(self, job: str) -> str | None:
         """Choose among the target's schemas. Jobs that share a key, a lock or a limit always get the same."""
         group = job.partition(".")[0]
         is_independent = group in {"plain", "result", "transactional"}
-        schemas = self._app.schemas
-        return (self._random if is_independent else Random(group)).choice([None, *schemas]) if schemas else None
+        schemas = self.app.schemas
+        return (self.random if is_independent else Random(group)).choice([None, *schemas]) if schemas else None
 
-    def _requests(self, cycle: int) -> Iterator[tuple[str, list[Item]]]:
-        """Yield one request of each kind."""
-        random = self._random
-        for _ in range(4):
-            names = [f"plain.{random.randrange(workload.PLAIN_JOBS)}" for _ in range(4)]
-            yield "jobs", [self._item(name) for name in names for _ in range(100)]
-        yield "jobs", self._timed(["transactional.thread", "transactional.async"], 6, self._config.transaction_seconds)
-        yield "jobs", self._timed(["result.thread", "result.async"], 12, 1)
-        yield "jobs", self._timed(["result.thread", "result.async", "single_attempt"], 1, 1.5 * workload.LEASE)
-        yield "jobs", self._timed(["result.process"], 3, 0.2)
-        yield "jobs", self._timed(["lock.thread", "lock.async"], 4, 0.3, accounts=3)
-        yield "jobs", self._timed([f"limit.{random.choice(list(workload.LIMITS))}"], 10, 0.5, accounts=2)
-        yield "jobs", [self._item("changing"), self._item(workload.declare_release(self._app, self._release()))]
-        yield "jobs", [self._item("plain.0", {"delay": random.uniform(0, 2), "priority": 1})]
-        for _ in range(2):
-            yield "jobs", [self._item("keyed", {"key": f"key-{n}"}, seconds=0.2) for n in random.sample(range(5), 2)]
-        # With this priority, the job overtakes the backlog, so that later enqueues also meet it while it runs.
-        debounce = {"key": f"{self.name}-{cycle}", "debounce": 0.3, "debounce_max": 1, "priority": 1}
-        for _ in range(4):
-            yield "jobs", [self._item("debounced", debounce, seconds=0.7)]
-        yield "rows", [self._item(name, account=random.randrange(2)) for name in self._config.queue_tables * 3]
-        child = self._item("result.async")
-        members = [*self._timed(["result.async"], 3, 0.3), self._item("transactional.parent", child=child.id)]
-        if cycle % 4 == 0:
-            members.append(self._item("rejected"))
-        yield "batch", [self._item("transactional.callback"), child, *members]
+    def _mode(self, kind: str, items: list[Item]) -> str:
+        """Choose a mode. "cut" is an autocommit whose connection ends at its second INSERT."""
+        modes = dict(MODES)
+        if kind == "rows":
+            del modes["autocommit"]
+        elif len({item.name for item in items}) > 1 and not any("key" in item.options for item in items):
+            modes["cut"] = 1
+        if kind == "batch":
+            modes["abandon"] = 2
+        return self.random.choices(list(modes), list(modes.values()))[0]
 
-    def _item(self, name: str, options: dict[str, Any] | None = None, **arguments: Any) -> Item:
-        return Item(next(self._ids), name, arguments, options or {})
+    def item(self, name: str, options: dict[str, Any] | None = None, **arguments: Any) -> Item:
+        if "script" in arguments:
+            arguments["script"] = tuple(arguments["script"])
+        return Item(next(self.ids), name, arguments, options or {})
 
-    def _timed(self, names: list[str], each: int, max_seconds: float, accounts: int = 0) -> list[Item]:
-        """Return jobs that take some time. A few fail their first attempt."""
-        random, items = self._random, []
-        for name in sorted(names * each):
-            account = {"account": random.randrange(accounts)} if accounts else {}
-            seconds = round(random.uniform(0, max_seconds), 3)
-            items.append(self._item(name, seconds=seconds, fail=random.random() < 0.03, **account))
-        return items
-
-    def _send(self, kind: str, items: list[Item], schema: str | None) -> None:
-        request = next(self._ids)
-        modes = {"commit": 12, "rollback": 1, "savepoint-rollback": 1, "autocommit": 0 if kind == "rows" else 6}
-        [mode] = self._random.choices(list(modes), list(modes.values()))
+    def send(self, items: list[Item], kind: str = "jobs", mode: str = "commit", schema: str | None = None) -> list[int]:
+        """Send one request. Return the ids of its jobs, or nothing unless it has certainly committed."""
+        request = next(self.ids)
         logged = [{"id": item.id, "name": item.name, **item.arguments, **item.options} for item in items]
-        self._log.write("request", id=request, kind=kind, mode=mode, schema=schema, items=logged)
+        self.log.write("request", id=request, kind=kind, mode=mode, schema=schema, items=logged)
+        _cut.inserts_left = 2 if mode == "cut" else 0
         try:
-            ids = self._write(kind, items, None) if mode == "autocommit" else self._transact(request, mode, kind, items)
-        except (RowlockError, sa.exc.SQLAlchemyError) as error:
-            self._log.write("error", id=request, error=f"{type(error).__name__}: {error}"[:300])
-            return
-        if mode in {"commit", "autocommit"}:
-            self._log.write("ack", id=request, job_ids=ids)
-            self.jobs += sum(kind != "rows" and "key" not in item.options for item in items)
+            alone = mode in {"autocommit", "cut"}
+            answers = self._write(kind, mode, items, None) if alone else self._transact(request, mode, kind, items)
+        except ERRORS as error:
+            self.log.write("error", id=request, error=f"{type(error).__name__}: {error}"[:300])
+            return []
+        finally:
+            _cut.inserts_left = 0
+        if not (alone or mode == "commit"):
+            return []
+        ids = [each.id for each in answers]
+        self.log.write("ack", id=request, job_ids=ids, created=[each.created for each in answers])
+        self.jobs += sum(kind != "rows" and "key" not in item.options for item in items)
+        return ids
 
-    def _transact(self, request: str, mode: str, kind: str, items: list[Item]) -> list[int]:
-        with self._engine.connect() as connection:
-            connection.execute(workload.commits.insert(), {"request": request})
+    def _transact(self, request: str, mode: str, kind: str, items: list[Item]) -> list[Enqueued]:
+        with self.engine.connect() as connection:
+            connection.execute(tables.commits.insert(), {"request": request})
             savepoint = connection.begin_nested() if mode == "savepoint-rollback" else None
-            ids = self._write(kind, items, connection)
+            answers = self._write(kind, mode, items, connection)
             if savepoint:
                 savepoint.rollback()
             if mode == "rollback":
                 connection.rollback()
             else:
                 connection.commit()
-        return ids
+        return answers
 
-    def _write(self, kind: str, items: list[Item], connection: sa.Connection | None) -> list[int]:
+    def _write(self, kind: str, mode: str, items: list[Item], connection: sa.Connection | None) -> list[Enqueued]:
         if kind == "jobs":
-            return [each.id for each in self._app.enqueue_many(map(self._call, items), connection=connection)]
+            return self._enqueue(items, connection)
         if kind == "batch":
-            callback, _child, *members = items  # a member's handler enqueues the child
-            with self._app.batch(then=self._call(callback), connection=connection) as batch:
-                self._app.enqueue_many([self._call(item, batch=batch) for item in members])
+            callback, *members = items
+            children = {item.arguments.get("child") for item in members}  # a member's handler enqueues these
+            with suppress(Abandon), self.app.batch(then=self._call(callback), connection=connection) as batch:
+                self.app.enqueue_many([self._call(item, batch=batch) for item in members if item.id not in children])
+                if mode == "abandon":
+                    raise Abandon
             return []
         assert connection
-        for name in self._config.queue_tables:
-            rows = [{"item": item.id, **item.arguments} for item in items if item.name == name]
-            connection.execute(workload.metadata.tables[name].insert(), rows)
+        for item in items:
+            row = {"item": item.id, **item.arguments, **_with_datetime(item.options)}
+            connection.execute(tables.metadata.tables[item.name].insert(), row)
         return []
 
+    def _enqueue(self, items: list[Item], connection: sa.Connection | None) -> list[Enqueued]:
+        if len(items) > 1:
+            return self.app.enqueue_many(map(self._call, items), connection=connection)
+        [item] = items
+        using = partial(self.app.declared_jobs[item.name].using, **_with_datetime(item.options))
+        if connection is not None and self.random.random() < 0.5:
+            with self.app.bind(connection):
+                return [using().enqueue(item=item.id, **item.arguments)]
+        return [using(connection=connection).enqueue(item=item.id, **item.arguments)]
+
     def _call(self, item: Item, **options: Any) -> Call:
-        job = self._app.declared_jobs[item.name]
-        return job.using(**item.options, **options).prepare(item=item.id, **item.arguments)
+        job = self.app.declared_jobs[item.name]
+        return job.using(**_with_datetime(item.options), **options).prepare(item=item.id, **item.arguments)
+
+
+def _with_datetime(options: dict[str, Any]) -> dict[str, Any]:
+    """Convert `run_at`, which the log has in seconds since 1970."""
+    return options | ({"run_at": datetime.fromtimestamp(options["run_at"], UTC)} if "run_at" in options else {})

@@ -44,7 +44,7 @@ def write(h: History, verdicts: list[Verdict], folder: Path) -> Path:
     backlog = {int((each.at - h.setup.at) // bar): each.count for each in h.events["backlog"]}
     executions = Counter(_family(each.name) for each in h.executions.values())
     stored = Counter(_family(job.job) for job in h.jobs.values())
-    stored.update({name: len(h.tables[name]) for name in h.setup.queue_tables})
+    stored.update(item.name for item in h.committed_items if item.request.kind == "rows")
     template = Path(__file__).with_name("report.html.jinja").read_text(encoding="utf-8")
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True)
     environment.filters["number"] = "{:,.0f}".format
@@ -56,6 +56,7 @@ def write(h: History, verdicts: list[Verdict], folder: Path) -> Path:
         tick=next((step for step in (5, 10, 30, 60, 120, 300, 600, 1800) if seconds / step <= 12), 3600),
         verdicts=verdicts,
         violations=sum(len(verdict.violations) for verdict in verdicts),
+        untested=sum(verdict.is_untested for verdict in verdicts),
         figures={
             "jobs": len(h.jobs),
             "faults": len(h.events["fault"]),

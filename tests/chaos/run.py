@@ -1,4 +1,4 @@
-"""The phases of a run: start, inject faults, drain, and copy the tables."""
+"""The phases of a run: start, work without faults, inject faults, drain, and copy the tables."""
 
 from __future__ import annotations
 
@@ -16,19 +16,27 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from chaos import snapshot, workload
+from chaos import config as numbers
+from chaos import scenarios, snapshot, tables, traffic, workload
+from chaos.config import Config
 from chaos.effects import EffectsLog
 from chaos.faults import Injector
 from chaos.fleet import Fleet, Host
 from chaos.network import Network
-from chaos.producer import Producer
+from chaos.producer import Client, Producer, enable_cuts
 from chaos.targets import Target, create_engine
+from rowlock import Backoff
 from support.own import CannotStart
 from support.urls import plain
 
 WORKERS = 3
 PRODUCERS = 2
-MAX_BACKLOG = 3_000
+MAX_PLAIN_BACKLOG = 1_500
+MAX_FEATURE_BACKLOG = 400
+FEATURE_RATE = 60
+"""The maximum jobs and rows a second that use a feature. Plain jobs can't crowd them out."""
+QUIET_RATE = 80
+"""The maximum plain jobs a second before the first fault."""
 STALL_TIMEOUT = 180
 """Seconds without any progress after which a run gives up, and fails."""
 
@@ -39,12 +47,20 @@ class Options:
 
     seed: int
     duration: float
+    quiet: float
     jobs: int
     faults: int
     target_faults: int
     rate: float
     only: Collection[str]
     output: Path
+
+
+def _plain_options(job: dict[str, Any]) -> dict[str, Any]:
+    options = {name: value for name, value in job.items() if isinstance(value, str | int | float)}
+    if isinstance(backoff := job.get("backoff"), Backoff):
+        options["backoff"] = [backoff.base.total_seconds(), backoff.cap.total_seconds()]
+    return options
 
 
 class Run:
@@ -55,48 +71,58 @@ class Run:
         self._log = EffectsLog(options.output)
         self._stop_faults, self._finished = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
-        self._backlog = self._ended = 0
+        self._backlog = self._plain_backlog = self._ended = 0
         self._started = self._printed = time.monotonic()
 
         url = target.start(cleanup, options.output / "logs")
         self._engine = create_engine(url)
         cleanup.callback(self._engine.dispose)
-        self._config = workload.Config(plain(url), str(options.output), dict(target.settings), target.claim_forms)
+        self._config = Config(plain(url), str(options.output), dict(target.settings), target.claim_forms)
         with closing(workload.create_app(self._config)) as app:
             app.migrate()
-        workload.metadata.create_all(self._engine)
+        tables.metadata.create_all(self._engine)
+        with self._engine.begin() as connection:
+            connection.execute(
+                tables.probes.insert(), [{"host": f"worker-{n + 1}", "beats": 0} for n in range(WORKERS)]
+            )
         target.after_migration()
         self._engine.dispose()  # new sessions get the target's settings
 
         self._network = Network(url, cleanup, proxied=target.proxied)
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-        self._fleet = Fleet([self._start_host(number, scratch) for number in range(1, WORKERS + 1)])
-        config = replace(self._config, url=self._network.add_client("producers"))
-        self._producers = [
-            Producer(f"p{number}", config, self._log, options.seed, lambda: self._fleet.release)
-            for number in range(1, PRODUCERS + 1)
-        ]
+        (scratch / "statements").mkdir()
+        self._fleet = Fleet([self._start_host(number, scratch) for number in range(1, WORKERS + 1)], scratch)
+        enable_cuts()
+        self._client = Client(replace(self._config, url=self._network.add_client("producers")), cleanup)
+        self._operator = Client(self._config, cleanup)
+        self._producers: list[Producer] = []
         self._target_injector = Injector("database", target.faults(), target.pause)
         self._injectors = [self._target_injector, *self._client_injectors()]
         self._check_options()
         cleanup.callback(self._stop_threads)
 
     def _start_host(self, number: int, scratch: Path) -> Host:
-        name, queues = f"worker-{number}", [*workload.QUEUES, *self._config.queue_tables]
+        name, queues = f"worker-{number}", [*numbers.QUEUES, *self._config.queue_tables]
         if number != WORKERS:  # starting handler processes takes much CPU
             queues.remove("processes")
+        if number != 2:  # with one slot in all, the order of the starts is that of the claims
+            queues.remove("ordered")
         if number != 1 and self._config.is_sqlite:  # there, only one process may serve advisory locks
             queues.remove("chaos_advisory_lock")
-        host = Host(name, replace(self._config, url=self._network.add_client(name)), queues, self._log, scratch)
+        config = replace(self._config, url=self._network.add_client(name), host=name)
+        host = Host(name, config, queues, self._log, scratch)
         self._cleanup.callback(host.kill)
         return host
 
     def _client_injectors(self) -> list[Injector]:
         fleet, sqlite, factor = self._fleet, self._config.is_sqlite, self._target.client_pause_factor
         return [
-            *(Injector(host.name, host.faults(), 3.5 if sqlite else 8 * factor, host.reserved) for host in fleet.hosts),
+            *(Injector(host.name, host.faults(), 9 if sqlite else 11 * factor, host.reserved) for host in fleet.hosts),
             Injector("fleet", {"rolling-deploy": fleet.deploy, "all-workers-killed": fleet.kill_all}, 22 * factor),
-            Injector("network", self._network.faults(), factor),
+            Injector("commits", {"frozen-at-commit": fleet.freeze_at_commit}, 4 * factor),
+            Injector("points", {"stopped-at-fault-point": fleet.stop_at_point}, 8 * factor),
+            Injector("statements", {"statement-cut": fleet.cut_statements}, 4 * factor),
+            Injector("network", self._network.faults(), 2 * factor),
             Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 5 * factor),
         ]
 
@@ -118,9 +144,10 @@ class Run:
         self._log_setup(since)
 
         self._spawn("monitor", self._monitor)
-        for producer in self._producers:
-            arguments = (options.rate / PRODUCERS, lambda: self._backlog < MAX_BACKLOG, self._stop_faults)
-            self._threads.append(self._spawn(producer.name, producer.run, *arguments))
+        self._spawn("leases", self._record_renewals)
+        self._start_workload()
+        self._wait("without faults", lambda: time.monotonic() - self._started < options.quiet, lambda: self._ended)
+        self._log.write("faults_begin")
         for injector in self._injectors:
             arguments = (options.seed, options.only, self._log, self._stop_faults, self._is_fault_due)
             self._threads.append(self._spawn(injector.name, injector.run, *arguments))
@@ -139,6 +166,31 @@ class Run:
         self._query(snapshot.save, options.output / "tables.json")
         self._log.write("finish")
 
+    def _start_workload(self) -> None:
+        def producer(name: str, client: Client) -> Producer:
+            self._producers.append(Producer(name, client, self._log, self._options.seed, lambda: self._fleet.release))
+            return self._producers[-1]
+
+        def start(name: str, function: Callable[..., None], *arguments: Any) -> None:
+            self._threads.append(self._spawn(name, function, *arguments, self._stop_faults))
+
+        def features_have_room() -> bool:
+            return self._backlog - self._plain_backlog < MAX_FEATURE_BACKLOG
+
+        def plain_rate() -> float:
+            """Start gently. On a saturated machine, stalls would explain whatever happens without faults."""
+            is_quiet = time.monotonic() - self._started < self._options.quiet
+            return min(self._options.rate, QUIET_RATE) if is_quiet else self._options.rate
+
+        plain = producer("plain", self._client)
+        start(plain.name, plain.run, [traffic.plain], plain_rate, lambda: self._plain_backlog < MAX_PLAIN_BACKLOG)
+        for number in range(1, PRODUCERS + 1):
+            each = producer(f"p{number}", self._client)
+            start(each.name, each.run, traffic.FEATURES, lambda: FEATURE_RATE / PRODUCERS, features_have_room)
+        for client, chosen in ((self._client, scenarios.OF_PRODUCERS), (self._operator, scenarios.OF_THE_OPERATOR)):
+            for scenario in chosen:
+                start(scenario.__name__, scenarios.repeat, scenario, producer(scenario.__name__, client))
+
     def _log_setup(self, database_time: float) -> None:
         dialect = self._engine.dialect
         names = {"sqlite": "SQLite", "postgresql": "PostgreSQL", "mysql": "MySQL"}
@@ -150,11 +202,15 @@ class Run:
             seed=self._options.seed,
             omissions=self._target.omissions(),
             fault_kinds={kind: each.name for each in self._injectors for kind in each.kinds(self._options.only)},
-            lease=workload.LEASE,
-            transaction_lease=self._config.transaction_lease,
-            limits=workload.LIMITS,
-            schedules=workload.SCHEDULES,
-            queue_tables=workload.QUEUE_TABLES,
+            lease=numbers.LEASE,
+            wait=numbers.WAIT,
+            beat=numbers.BEAT,
+            queues=numbers.QUEUES,
+            limits=numbers.LIMITS,
+            schedules=numbers.SCHEDULES,
+            queue_tables=numbers.QUEUE_TABLES,
+            defaults=workload.DEFAULTS,
+            jobs={name: _plain_options(job) for name, job in workload.jobs(self._config).items()},
         )
 
     @property
@@ -221,8 +277,19 @@ class Run:
             with suppress(sa.exc.DBAPIError), self._engine.connect() as connection:
                 enqueued = self._jobs
                 self._backlog = snapshot.backlog(connection)
+                self._plain_backlog = snapshot.plain_backlog(connection)
                 self._ended = enqueued - self._backlog
                 self._log.write("backlog", count=self._backlog)
+
+    def _record_renewals(self) -> None:
+        """Log the leases as the database has them, and how its clock relates to ours."""
+        known: set[tuple[int, float, float]] = set()
+        while not self._finished.wait(0.4):
+            with suppress(sa.exc.DBAPIError), self._engine.connect() as connection:
+                leases, sent = snapshot.renewed_leases(connection), time.monotonic()
+                self._log.write("clock", database_time=snapshot.database_time(connection), sent=sent)
+                self._log.write("renewals", leases=list(leases - known))
+                known = leases
 
     def _spawn(self, name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
         def run() -> None:

@@ -10,15 +10,18 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from chaos.workload import QUEUE_TABLES, SCHEDULES
+from chaos.config import LEASE, QUEUE_TABLES, SCHEDULES
+from chaos.tables import ROW_TABLES
 
 COLUMNS = {
-    "rowlock_job": "id job payload key state attempt max_attempts claimed_by run_at created_at claimed_at finished_at",
+    "rowlock_job": "id job payload key queue priority state attempt claimed_by "
+    "run_at created_at claimed_at finished_at",
     "rowlock_attempt": "job_id attempt worker outcome error_class started_at ended_at",
-    "rowlock_result": "job_id value",
+    "rowlock_result": "job_id value expires_at",
     "chaos_commit": "request",
     "chaos_effect": "execution item",
-    **dict.fromkeys(QUEUE_TABLES, "id item attempt processed_at"),
+    **dict.fromkeys(ROW_TABLES, "id item attempt processed_at"),
+    **dict.fromkeys(("chaos_message", "chaos_receipt", "chaos_old_receipt"), "item"),
 }
 _ACTIVE = "(state = 'pending' OR state = 'running')"
 
@@ -40,6 +43,19 @@ def backlog(connection: sa.Connection) -> int:
         *(f"{name} WHERE processed_at IS NULL" for name in QUEUE_TABLES),
     ]
     return connection.scalar(sa.text("SELECT " + " + ".join(f"(SELECT count(*) FROM {each})" for each in sources)))
+
+
+def plain_backlog(connection: sa.Connection) -> int:
+    return connection.scalar(sa.text(f"SELECT count(*) FROM rowlock_job WHERE {_ACTIVE} AND job LIKE 'plain.%'"))
+
+
+def renewed_leases(connection: sa.Connection) -> set[tuple[int, float, float]]:
+    """Return the id, the time of the claim and the end of the lease of each running job whose lease was renewed."""
+    rows = connection.execute(
+        sa.text("SELECT id, claimed_at, lease_expires_at FROM rowlock_job WHERE state = 'running'")
+    )
+    leases = ((id, _seconds(claimed), _seconds(expires)) for id, claimed, expires in rows)
+    return {(id, claimed, expires) for id, claimed, expires in leases if expires > claimed + LEASE + 0.1}
 
 
 def schedule_backlog(connection: sa.Connection, since: float, until: float) -> int:

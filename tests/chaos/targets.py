@@ -33,7 +33,7 @@ TARGETS = {
     "group-replication": "chaos.clusters.group_replication:GroupReplication",
 }
 """The values of `--target`, and their classes, which take no arguments."""
-CONNECTIONS = 70
+CONNECTIONS = 85
 """How many connections a server must have free for a run."""
 
 

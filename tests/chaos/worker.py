@@ -1,4 +1,4 @@
-"""`rowlock run` for the workload, with a wall clock that the run can set."""
+"""`rowlock run` for the workload, with aimed faults, frequent sweeps and a wall clock that the run can set."""
 
 from __future__ import annotations
 
@@ -8,15 +8,19 @@ import signal
 import sys
 import threading
 import time
+from datetime import timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import time_machine
 
+from chaos.aims import Aims
 from rowlock.cli import main
+from rowlock.features.retention import sweeper
 
 
-def follow_skew(path: Path) -> None:
-    """Keep `time.time` and `datetime.now` off by the number of seconds in this file."""
+def follow(path: Path, aims: Aims) -> None:
+    """Read the armed aims, and keep `time.time` and `datetime.now` off by the number of seconds in this file."""
     epoch = time.time() - time.monotonic()
     skew, clock = 0.0, None
     while True:
@@ -24,12 +28,15 @@ def follow_skew(path: Path) -> None:
             skew = wanted
             clock = clock or time_machine.travel(time.time()).start()
             clock.move_to(epoch + time.monotonic() + skew)
+        aims.refresh()
         time.sleep(0.2)
 
 
 if __name__ == "__main__":
     faulthandler.register(signal.SIGUSR1)
     os.environ["CHAOS_WORKER"] = str(os.getpid())  # handler processes inherit it
-    threading.Thread(target=follow_skew, args=[Path(os.environ["CHAOS_SKEW"])], daemon=True).start()
+    armed = Aims(Path(os.environ["CHAOS_POINTS"]), Path(os.environ["CHAOS_STATEMENTS"]))
+    threading.Thread(target=follow, args=[Path(os.environ["CHAOS_SKEW"]), armed], daemon=True).start()
+    patch.multiple(sweeper, FIRST_S=1.0, EVERY=timedelta(seconds=3), LONGEST_PAUSE_S=3.0).start()
     sys.argv = ["rowlock", "--debug", "run", "chaos.workload:from_environment()", *sys.argv[1:]]
     main()

@@ -1,195 +1,70 @@
-"""The application under test. It uses only Rowlock's public interface.
-
-Each job or row carries an `item`, a unique name that its producer chose. Each call of a handler is an *execution*
-with a unique id. The handler logs that id, and stores it as its result or its transactional effect.
-"""
+"""The application under test. It uses only Rowlock's public interface."""
 
 from __future__ import annotations
 
-import asyncio
-import json
-import os
-import secrets
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 from typing import Any
 
-import sqlalchemy as sa
-from sqlalchemy.dialects import mysql
+from chaos import handlers, tables, witness
+from chaos.config import LEASE, LIMITS, PLAIN_JOBS, QUEUE_TABLES, QUEUES, SCHEDULES, WAIT, Config
+from chaos.handlers import awork, work
+from rowlock import AdvisoryLock, App, Archive, Backoff, Every, Lease, Lifecycle, QueueTable, Retention, RowLock
 
-from chaos.effects import EffectsLog
-from rowlock import AdvisoryLock, App, BatchEnded, Context, Dead, Every, Lease, QueueTable, RowLock
-
-LEASE = 3.0
-PLAIN_JOBS = 120
-QUEUES = {"default": 64, "transactional": 2, "limited": 8, "processes": 1}
-LIMITS = {
-    "concurrency": {"concurrency": 3},
-    "per_account": {"concurrency": 2, "per": "{account}"},
-    "rate": {"rate": 6, "every": 1},
-}
-SCHEDULES = {
-    "schedule.cron": {"period": 60, "catch_up": "all", "overlap": "allow"},
-    "schedule.all": {"period": 2, "catch_up": "all", "overlap": "allow"},
-    "schedule.latest": {"period": 2, "catch_up": "latest", "overlap": "allow"},
-    "schedule.skip": {"period": 2, "catch_up": "all", "overlap": "skip"},
-}
-QUEUE_TABLES = {
-    "chaos_lease": {"form": "lease", "transactional": True},
-    "chaos_plain": {"form": "lease", "transactional": False},
-    "chaos_row_lock": {"form": "row_lock", "transactional": True},
-    "chaos_advisory_lock": {"form": "advisory_lock", "transactional": True},
-}
-
-metadata = sa.MetaData()
-commits = sa.Table("chaos_commit", metadata, sa.Column("request", sa.String(40), primary_key=True))
-"""A row from each of the producers' transactions. If a reply was lost, it shows whether the transaction committed."""
-effects = sa.Table(
-    "chaos_effect",
-    metadata,
-    sa.Column("execution", sa.String(40), primary_key=True),
-    sa.Column("item", sa.String(40), nullable=False),  # not unique: Rowlock must prevent duplicates, not the table
-)
-_INSTANT = sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
-for _name in QUEUE_TABLES:
-    sa.Table(
-        _name,
-        metadata,
-        sa.Column("id", sa.Integer, primary_key=True),
-        sa.Column("item", sa.String(40), nullable=False),
-        sa.Column("account", sa.Integer, nullable=False),
-        sa.Column("attempt", sa.Integer),
-        sa.Column("locked_until", _INSTANT),
-        sa.Column("token", sa.String(64)),
-        sa.Column("processed_at", _INSTANT),
-        sa.Index(f"{_name}_due", "processed_at", "id"),
-        sqlite_autoincrement=True,
-    )
+DEFAULTS = {"max_attempts": 100, "timeout": 60, "lease": LEASE, "queue": "features", "priority": 100}
+WEEK = 7 * 86_400
 
 
-@dataclass(frozen=True)
-class Config:
-    """The configuration of one process."""
+def jobs(config: Config) -> dict[str, dict[str, Any]]:
+    """Return each job's handler and options, by its name. The checker gets the options."""
+    declared: dict[str, dict[str, Any]] = {}
 
-    url: str
-    folder: str
-    settings: dict[str, Any]
-    claim_forms: Sequence[str]
-    release: int = 0
+    def declare(name: str, handler: Any, **options: Any) -> None:
+        declared[name] = {"handler": handler, **DEFAULTS, **options}
 
-    @property
-    def is_sqlite(self) -> bool:
-        return self.url.startswith("sqlite")
+    for number in range(PLAIN_JOBS):
+        declare(f"plain.{number}", awork if number % 3 else work, queue="default")
+    declare("result.thread", work, keep_result=WEEK)
+    declare("result.async", awork, keep_result=WEEK)
+    declare("result.process", work, keep_result=WEEK, executor="process", queue="processes")
+    declare("brief_result", awork, keep_result=2)
+    declare("single_attempt", awork, max_attempts=1)
+    for name in ("simple", "keyed.plain", "debounced", "retained"):
+        declare(name, awork)
+    declare("keyed.window", awork, dedupe_for=4)
+    declare("ordered", awork, queue="ordered")
+    retries = {"max_attempts": 4, "backoff": Backoff(base=0.5, cap=1.2), "retry_on": (ConnectionError,)}
+    declare("retry.thread", work, **retries)
+    declare("retry.async", awork, **retries)
+    declare("timeout.thread", work, timeout=1)
+    declare("timeout.async", awork, timeout=1)
+    declare("timeout.process", work, timeout=3, executor="process", queue="processes")
+    declare("expiring", awork, expires=1.5, backoff=Backoff(3))
+    declare("lock.thread", work, lock="account:{account}", queue="limited")
+    declare("lock.async", awork, lock="account:{account}", queue="limited")
+    for name in (*LIMITS, "gate"):
+        declare(f"limit.{name}", awork, limit=name, queue="limited")
+    for name, schedule in SCHEDULES.items():
+        when = "* * * * *" if name == "schedule.cron" else Every(schedule["period"])
+        declare(name, handlers.tick, schedule=when, catch_up=schedule["catch_up"], overlap=schedule["overlap"])
+    declare("run_time", handlers.run_time_tick)
 
-    @property
-    def queue_tables(self) -> list[str]:
-        return [name for name, table in QUEUE_TABLES.items() if table["form"] in self.claim_forms]
+    lease = config.transaction_lease
+    in_transaction = {"transactional": True, "queue": "transactional", "lease": lease, "timeout": _timeout(config)}
+    declare("transactional.thread", handlers.write, **in_transaction)
+    declare("transactional.async", handlers.awrite, **in_transaction)
+    declare("transactional.parent", handlers.add_child, **in_transaction)
+    declare("transactional.callback", handlers.callback, **in_transaction)
 
-    @property
-    def transaction_seconds(self) -> float:
-        """The longest sleep of a transactional handler. On SQLite, nobody else can write meanwhile."""
-        return 0.02 if self.is_sqlite else 0.4
-
-    @property
-    def transaction_lease(self) -> float:
-        """The lease of transactional handlers. On SQLite, it must be longer than their timeout."""
-        return LEASE + 1 if self.is_sqlite else LEASE
-
-
-# --- handlers ------------------------------------------------------------------------------------------------
-
-
-@cache
-def _log() -> EffectsLog:
-    return EffectsLog(Path(_config().folder))
-
-
-@contextmanager
-def _execution(ctx: Context, item: str | None, **fields: Any) -> Iterator[str]:
-    """Log the start and the end of a handler, and yield the execution's id."""
-    id, worker, returned = secrets.token_hex(8), int(os.environ["CHAOS_WORKER"]), False
-    fields |= {"name": ctx.job, "job_id": ctx.id, "attempt": ctx.attempt, "schema": ctx.schema}
-    _log().write("start", id=id, worker=worker, item=item, **fields)
-    try:
-        yield id
-        returned = True
-    finally:
-        _log().write("end", id=id, returned=returned)
+    # Each deploy adds a job, and changes the signature of another or rolls that change back.
+    declare("changing", work if config.release % 2 else handlers.old_signature)
+    return declared
 
 
-def _fail_first_attempt(ctx: Context, fail: bool) -> None:
-    if fail and ctx.attempt == 1:
-        raise ConnectionError("a planned failure")
+def _timeout(config: Config) -> float:
+    return config.transaction_lease - 0.5 if config.is_sqlite else 60
 
 
-def work(ctx: Context, item: str, seconds: float = 0, fail: bool = False, account: int = 0) -> str:
-    with _execution(ctx, item) as id:
-        time.sleep(seconds)
-        _fail_first_attempt(ctx, fail)
-        return id
-
-
-async def awork(ctx: Context, item: str, seconds: float = 0, fail: bool = False, account: int = 0) -> str:
-    with _execution(ctx, item) as id:
-        await asyncio.sleep(seconds)
-        _fail_first_attempt(ctx, fail)
-        return id
-
-
-def write(ctx: Context, item: str, seconds: float = 0, fail: bool = False) -> None:
-    with _execution(ctx, item) as id:
-        ctx.connection.execute(effects.insert(), {"execution": id, "item": item})
-        time.sleep(seconds)
-        _fail_first_attempt(ctx, fail)
-
-
-async def awrite(ctx: Context, item: str, seconds: float = 0, fail: bool = False) -> None:
-    with _execution(ctx, item) as id:
-        await ctx.aconnection.execute(effects.insert(), {"execution": id, "item": item})
-        await asyncio.sleep(seconds)
-        _fail_first_attempt(ctx, fail)
-
-
-def reject(ctx: Context, item: str) -> Dead:
-    with _execution(ctx, item):
-        return Dead("a planned rejection")
-
-
-def add_child(ctx: Context, item: str, child: str) -> None:
-    from_environment().declared_jobs["result.async"].using(batch=ctx.batch).enqueue(child, seconds=0.2)
-    write(ctx, item)
-
-
-def callback(ctx: Context, ended: BatchEnded, item: str) -> None:
-    with _execution(ctx, item, counts={"succeeded": ended.succeeded, "dead": ended.dead}) as id:
-        ctx.connection.execute(effects.insert(), {"execution": id, "item": item})
-
-
-async def tick(ctx: Context) -> None:
-    with _execution(ctx, None, run_at=ctx.run_at.timestamp()):
-        await asyncio.sleep(2.2 if SCHEDULES[ctx.job]["overlap"] == "skip" else 0)
-
-
-def old_signature(ctx: Context, item: str) -> None:
-    work(ctx, item)
-
-
-def write_row(item: str, ctx: Context) -> None:
-    write(ctx, item, seconds=_config().transaction_seconds / 2, fail=ctx.id % 50 == 0)
-
-
-async def read_row(item: str, ctx: Context) -> None:
-    await awork(ctx, item, seconds=0.4, fail=ctx.id % 50 == 0)
-
-
-# --- declarations --------------------------------------------------------------------------------------------
-
-
-def create_app(config: Config) -> App:
+def create_app(config: Config, **options: Any) -> App:
     settings = {
         "database": {"default": {"url": config.url, **config.settings}},
         "runtime": {"mode": "worker", "shutdown_ms": 500},
@@ -201,68 +76,53 @@ def create_app(config: Config) -> App:
             "retry_max_ms": 500,
         },
     }
-    app = App(settings=settings, max_attempts=100, timeout=60)
-
-    def declare(name: str, handler: Any, **options: Any) -> None:
-        app.job(name=name, **{"lease": LEASE, **options})(handler)
-
-    for number in range(PLAIN_JOBS):
-        declare(f"plain.{number}", awork if number % 3 else work)
-    declare("result.thread", work, keep_result="7d")
-    declare("result.async", awork, keep_result="7d")
-    declare("result.process", work, keep_result="7d", executor="process", queue="processes")
-    declare("single_attempt", awork, max_attempts=1)
-    declare("rejected", reject)
-    declare("keyed", awork)
-    declare("debounced", awork)
-    declare("lock.thread", work, lock="account:{account}", queue="limited")
-    declare("lock.async", awork, lock="account:{account}", queue="limited")
-    for name, limit in LIMITS.items():
+    app = App(settings=settings, **options)
+    for queue in ("paused", "limited_too"):
+        app.queue(queue)
+    for name, limit in {**LIMITS, "gate": {"concurrency": 4}}.items():
         app.limit(name, **limit)
-        declare(f"limit.{name}", awork, limit=name, queue="limited")
-    for name, schedule in SCHEDULES.items():
-        when = "* * * * *" if name == "schedule.cron" else Every(schedule["period"])
-        declare(name, tick, schedule=when, catch_up=schedule["catch_up"], overlap=schedule["overlap"])
-
-    lease = config.transaction_lease
-    timeout = lease - 0.5 if config.is_sqlite else 60
-    in_transaction = {"transactional": True, "queue": "transactional", "lease": lease, "timeout": timeout}
-    for name, handler in {"thread": write, "async": awrite, "parent": add_child, "callback": callback}.items():
-        declare(f"transactional.{name}", handler, **in_transaction)
-
-    forms = {
-        "lease": {"claim": Lease(lease), "lease": "locked_until", "token": "token"},
-        "row_lock": {"claim": RowLock()},
-        "advisory_lock": {"claim": AdvisoryLock("chaos-{account}")},
-    }
-    roles = {"id": "id", "payload": "item", "attempt": "attempt", "processed_at": "processed_at"}
-    for name in config.queue_tables:
-        table = QueueTable(metadata.tables[name], **roles, **forms[QUEUE_TABLES[name]["form"]])
-        transactional = QUEUE_TABLES[name]["transactional"]
-        subscribe = app.subscribe(table, workers=2, timeout=timeout, transactional=transactional)
-        subscribe(write_row if transactional else read_row)
-
-    # Each deploy adds a job, and changes the signature of another or rolls that change back.
-    declare("changing", work if config.release % 2 else old_signature)
+    for name, job in jobs(config).items():
+        handler = job.pop("handler")
+        app.job(name=name, **job)(handler)
     for release in range(config.release + 1):
         declare_release(app, release)
+    for name in config.queue_tables:
+        _subscribe(app, config, name)
+    app.lifecycle(tables.messages, Lifecycle("transient", retention=Retention("7d", only_when={"status": "sent"})))
+    app.lifecycle(tables.receipts, Lifecycle("audit", archive=Archive(tables.old_receipts, after="7d", keep="10y")))
     return app
+
+
+def _subscribe(app: App, config: Config, name: str) -> None:
+    options = dict(QUEUE_TABLES[name])
+    roles = {
+        "lease": {"claim": Lease(config.transaction_lease), "lease": "locked_until", "token": "token"},
+        "row_lock": {"claim": RowLock()},
+        "advisory_lock": {"claim": AdvisoryLock("chaos-{account}")},
+    }[options.pop("form")]
+    if "dead_letter" in options:
+        roles["run_at"] = "run_at"
+        options |= {"dead_letter": tables.metadata.tables[options["dead_letter"]], "backoff": WAIT}
+    else:
+        roles["processed_at"] = "processed_at"
+    if options.get("fifo"):
+        roles["group"] = "account"
+    table = QueueTable(tables.metadata.tables[name], id="id", payload="item", attempt="attempt", **roles)
+    handler, timeout = (handlers.write_row, _timeout(config)) if options["transactional"] else (handlers.read_row, 60)
+    app.subscribe(table, workers=2, timeout=timeout, **options)(handler)
 
 
 def declare_release(app: App, release: int) -> str:
     """Declare the job that a release adds, unless `app` has it. Return its name."""
     name = f"release.{release}"
     if name not in app.declared_jobs:
-        app.job(name=name, lease=LEASE)(awork)
+        app.job(name=name, **DEFAULTS)(awork)
     return name
-
-
-@cache
-def _config() -> Config:
-    return Config(**json.loads(os.environ["CHAOS_CONFIG"]))
 
 
 @cache
 def from_environment() -> App:
     """Return the application of a worker or a handler process."""
-    return create_app(_config())
+    app = create_app(Config.current(), lifespan=witness.probing)
+    app.on("settled")(witness.log_settlement)
+    return app

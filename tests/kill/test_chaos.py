@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from chaos import checker
 from chaos.history import History
+from chaos.rules.ownership import fencing
 from mutants.apply import ROOT, mutate
 from mutants.catalogue import MUTANTS
 from support.own import OwnServer
@@ -42,9 +42,10 @@ def test_the_checker_detects_a_build_without_fencing(own_server: OwnServer, dial
     with mutate(tmp_path, mutant):
         for seed in range(1, 6):  # a delay must hit a settlement, which also depends on timing
             output = tmp_path / str(seed)
-            with chaos(output, f"--seed={seed}", "--only=network-delay", f"--faults={10 * seed}", tree=tmp_path) as run:
+            options = f"--seed={seed}", "--quiet=0", "--only=network-delay", f"--faults={10 * seed}"
+            with chaos(output, *options, tree=tmp_path) as run:
                 print(run.communicate()[0])
-            if any(checker.fencing(History.load(output))):
+            if any(case.violation for case in fencing.check(History.load(output))):
                 assert run.returncode == 1
                 return
     pytest.fail("no run noticed that settlements check neither the token nor the lease")
@@ -56,7 +57,7 @@ def test_an_interrupted_run_leaves_a_given_server_unchanged(own_database, dialec
     databases = sa.text("SELECT datname FROM pg_database")
     with engine.connect() as connection:  # this connection must survive
         before = set(connection.scalars(databases))
-        with chaos(tmp_path / "out", f"--url={own_database.url}", "--duration=10m", "--rate=400") as run:
+        with chaos(tmp_path / "out", f"--url={own_database.url}", "--duration=10m", "--quiet=0") as run:
             assert any(re.search(r"[1-9]\d* faults", line) for line in run.stdout)
             assert len(set(connection.scalars(databases)) - before) == 1
             run.terminate()

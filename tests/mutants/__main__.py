@@ -2,6 +2,9 @@
 that must notice. Prints a table; the exit code is 1 if one survives.
 
 Words behind the command choose mutants by their names, and databases: `make mutants ARGS="rescue sqlite"`.
+
+With `--chaos`, it plants each bug of chaos_catalogue.py instead, and prints the rules of `make chaos` that found it.
+To save time, it first tries only the run's phase without faults. `--full` goes straight to the default run.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from chaos.config import QUIET
+from mutants import chaos_catalogue
 from mutants.apply import ROOT, mutate
 from mutants.catalogue import EVERY, MUTANTS, Mutant
 
@@ -23,29 +28,56 @@ COPIED = ("src", "tests", "docs", "pyproject.toml", "README.md")
 
 
 def main(words: list[str]) -> int:
-    databases = [word for word in words if word in EVERY] or list(EVERY)
-    names = [word for word in words if word not in EVERY]
+    chaos = "--chaos" in words
+    databases = [word for word in words if word in chaos_catalogue.EVERY]
+    names = [word for word in words if word not in (*databases, "--chaos", "--full")]
+    wanted = list(_wanted_bugs(names, databases) if chaos else _wanted(MUTANTS, names, databases or list(EVERY)))
+    if not wanted:
+        sys.exit(f"No mutant matches {' '.join(words)!r}.")
     survived = 0
-    print(f"{'database':11} {'what is left out':66} killed by")
+    print(f"{'database':11} {'mutant':66} killed by")
     with tempfile.TemporaryDirectory(prefix="rowlock-mutants-") as folder:
         tree = Path(folder)
         for part in COPIED:
             source = ROOT / part
             copy = shutil.copytree if source.is_dir() else shutil.copy2
             copy(source, tree / part)
-        for mutant, database in _wanted(names, databases):
-            killer = _killer(tree, mutant, database)
+        for mutant, database in wanted:
+            killer = (
+                _rules(tree, mutant, database, full="--full" in words) if chaos else _killer(tree, mutant, database)
+            )
             survived += killer is None
             print(f"{database:11} {mutant.name:66} {killer or 'SURVIVED'}", flush=True)
     print(f"{survived} survived" if survived else "none survived")
     return 1 if survived else 0
 
 
-def _wanted(names: list[str], databases: list[str]) -> Iterator[tuple[Mutant, str]]:
-    for mutant in MUTANTS:
+def _wanted(mutants: list[Mutant], names: list[str], databases: list[str]) -> Iterator[tuple[Mutant, str]]:
+    for mutant in mutants:
         for database in databases:
             if database in mutant.databases and all(name in mutant.name for name in names):
                 yield mutant, database
+
+
+def _wanted_bugs(names: list[str], databases: list[str]) -> Iterator[tuple[Mutant, str]]:
+    for bug in chaos_catalogue.BUGS:
+        yield from _wanted([bug], names, databases or [bug.databases[0]])
+
+
+def _rules(tree: Path, mutant: Mutant, database: str, *, full: bool) -> str | None:
+    """Return the rules that a chaos run reports as violated, or None. The run's folder stays in chaos-out/."""
+    environment = os.environ | {"PYTHONPATH": f"{tree / 'src'}:{tree / 'tests'}", "ROWLOCK_CHAOS_URL": ""}
+    command = [sys.executable, "-B", "-m", "chaos", f"--target={database}"]
+    with mutate(tree, mutant):
+        for options in ([],) if full else ([f"--duration={QUIET}"], []):
+            run = subprocess.run(
+                [*command, *options], cwd=ROOT, env=environment, capture_output=True, text=True, check=False
+            )
+            if not (report := re.search(r"^Report: (.+)", run.stdout, re.MULTILINE)):
+                raise SystemExit(f"{mutant.name}, {database}: no report\n{run.stdout[-2_000:]}{run.stderr[-2_000:]}")
+            if failed := re.findall(r"^FAILED [\d, ]+(\w+):", run.stdout, re.MULTILINE):
+                return f"{', '.join(failed)} ({'without faults, ' if options else ''}{Path(report[1]).parent.name})"
+    return None
 
 
 def _killer(tree: Path, mutant: Mutant, database: str) -> str | None:

@@ -15,6 +15,8 @@ from chaos import checker, report
 from chaos.history import History
 
 WORKER = "host:7-abc"
+DEFAULTS = {"max_attempts": 3, "timeout": 60, "lease": 2, "queue": "default", "priority": 100}
+DEBOUNCE = {"key": "d", "debounce": 1, "debounce_max": 3}
 SETUP = {
     "database": "SQLite",
     "database_time": 5,
@@ -22,7 +24,17 @@ SETUP = {
     "omissions": [],
     "fault_kinds": {"worker-sigkill": "worker-1"},
     "lease": 2,
-    "transaction_lease": 2,
+    "wait": 1,
+    "beat": 0.25,
+    "queues": {"one": 1},
+    "defaults": DEFAULTS,
+    "jobs": {
+        "lock.async": DEFAULTS | {"lock": "{account}"},
+        "lock.thread": DEFAULTS | {"lock": "{account}"},
+        "keyed.window": DEFAULTS | {"dedupe_for": 4},
+        "retry.async": DEFAULTS | {"backoff": [1, 2]},
+        "result.async": DEFAULTS | {"keep_result": 5},
+    },
     "limits": {"two": {"concurrency": 2}, "each": {"concurrency": 1, "per": "x"}, "rate": {"rate": 1, "every": 5}},
     "schedules": {
         "all": {"period": 10, "catch_up": "all", "overlap": "allow"},
@@ -32,94 +44,207 @@ SETUP = {
     "queue_tables": {
         "chaos_lease": {"form": "lease", "transactional": True},
         "chaos_advisory_lock": {"form": "advisory_lock", "transactional": True},
+        "chaos_fifo": {"form": "lease", "fifo": True},
+        "chaos_mail": {"form": "lease", "max_attempts": 1, "dead_letter": "chaos_dead_mail"},
     },
 }
 
 
+def call(sent: float, answer: object = None, error: str | None = None) -> dict:
+    return {"sent": sent, "answered": sent + 0.01, "answer": answer, "error": error}
+
+
 class Evidence:
-    """The log and the tables of a small, correct run. An item's request and execution have the item's id."""
+    """The log and the tables of a small, correct run. An item's request and execution have the item's id.
+
+    Worker 7 works throughout. Worker 9 is killed at second 100, and loses an attempt.
+    """
 
     def __init__(self) -> None:
-        names = ["rowlock_job", "rowlock_attempt", "rowlock_result", "chaos_commit", "chaos_effect"]
+        names = ["rowlock_job", "rowlock_attempt", "rowlock_result", "chaos_commit", "chaos_effect", "chaos_dead_mail"]
+        names += ["chaos_message", "chaos_receipt", "chaos_old_receipt"]
         self.tables: dict[str, list[dict]] = {name: [] for name in (*names, *SETUP["queue_tables"])}
         self.events: list[dict] = []
         self.rows: dict[str, dict] = {}
         self.log("setup", 5, **SETUP)
-        self.log("fault", 7, kind="worker-sigkill", start=6, detail="worker-1")
-        self.log("drain", 35, database_time=35)
-        self.log("finish", 40)
-        self.add("plain", "plain.1", 10, 20, delay=1)
-        self.execute("interrupted", "plain", 7, 9)
-        self.event("start", "interrupted")["worker"] = 8
-        self.log("sigterm", 8, worker=8)
-        self.add("result", "result.async", 10, 11, attempt=2)
-        self.lose("result", 6, 9)
+        self.log("clock", 5, sent=5, database_time=5)
+        self.log("faults_begin", 50)
+        self.fault("worker-sigkill", "worker-2", 100)
+        self.log("drain", 200, database_time=35)
+        self.log("finish", 210)
+        self.events += [{"event": "beat", "at": n / 4, "worker": 7, "host": "worker-1"} for n in range(840)]
+        self._jobs()
+        self._ownership()
+        self._limits_and_keys()
+        self._batches_and_schedules()
+        self._operations()
+        self._rows()
+
+    def _jobs(self) -> None:
+        self.add("plain", "plain.1", 10, 20)
+        self.add("delayed", "plain.1", 10, 11, at=8, delay=2)
         self.add("effect", "transactional.thread", 10, 11)
-        self.add("row", "chaos_lease", 10, 11)
-        self.add("advisory", "chaos_advisory_lock", 10, 11, account=1)
-        self.add("lock1", "lock.async", 10, 11, account=1)
-        self.add("lock2", "lock.thread", 11, 12, account=1, attempt=2)
-        self.lose("lock2", 6, 10.5)  # it ran beside lock1, but without a lease
-        self.add("lock3", "lock.async", 10, 12, account=2)
+        self.request("undone", "plain.1", mode="rollback", ack=False)
+        self.request("unknown", "plain.1", ack=False)
+        self.add("urgent", "ordered", 10, 11, priority=1, queue="one")
+        self.add("patient", "ordered", 11, 12, priority=2, queue="one")
+        self.join("urgent", "patient")
+        self.add("retried", "retry.async", 12, 13, attempt=2, script=["fail"])
+        self.fail("retried", 10, 11)
+        self.add("hung", "timeout.async", 12, 13, attempt=2, script=["hang"], timeout=1)
+        self.fail("hung", 10, 11, "stopped", "timed_out")
+        self.add("expired", "plain.1", 10, 11, delay=2, expires=1)
+        self.cancel("expired")
+
+    def _ownership(self) -> None:
+        self.add("result", "result.async", 104, 105, attempt=2)
+        self.lose("result", 99, 103, worker=9)
+        self.add("handed back", "plain.1", 103, 104)
+        self.execute("interrupted", "handed back", 101, 102, worker=8)
+        self.log("sigterm", 101.5, worker=8)
+        self.add("cut off", "plain.1", 154, 155, attempt=2)
+        self.lose("cut off", 150, 153)
+        self.log("renewals", 151.5, leases=[[self.rows["cut off"]["id"], 150, 153]])
+        self.fault("connection-reset", "network", 151, "worker-1")
+
+    def _limits_and_keys(self) -> None:
+        self.add("lock1", "lock.async", 103, 104, account=1)
+        self.add("lock2", "lock.thread", 104, 105, account=1, attempt=2)
+        self.lose("lock2", 99, 103.5, worker=9)  # it ran beside lock1, but without a lease
+        self.add("lock3", "lock.async", 103, 105, account=2)
         for account in (1, 2):
             self.add(f"two{account}", "limit.two", 10, 11, account=account)
             self.add(f"each{account}", "limit.each", 10, 11, account=account)
             self.add(f"rate{account}", "limit.rate", 5 + 5 * account, 20, account=account)
-        self.add("key", "keyed", 10, 11, key="k")
-        self.request("superseded", "debounced", 8, key="d")
-        self.add("newest", "debounced", 10, 11, key="d")
-        self.request("undone", "plain.1", mode="rollback", ack=False)
-        self.request("unknown", "plain.1", ack=False)
-        self.store("member", "plain.1", 10, 11)
+        self.add("key", "keyed.plain", 10, 11, key="k")
+        self.duplicate_of("key", 10.5)
+        self.add("window", "keyed.window", 10, 11, at=10, key="k")
+        self.duplicate_of("window", 13)
+        self.request("superseded", "debounced", 8, **DEBOUNCE)
+        self.add("newest", "debounced", 10, 11, at=9, **DEBOUNCE)
+
+    def _batches_and_schedules(self) -> None:
+        self.add("member", "plain.1", 10, 11)
         self.add("callback", "transactional.callback", 12, 13)
         self.event("start", "callback")["counts"] = {"succeeded": 1, "dead": 0}
         self.event("request", "callback")["kind"] = "batch"
-        self.event("request", "callback")["items"].append({"id": "member", "name": "plain.1"})
+        self.join("callback", "member")
         for name, times in {"all": (10, 20, 30), "latest": (10, 30), "skip": (10, 30)}.items():
             for at in times:
                 self.store(f"{name}{at}", name, at, at + 1)
+        times = {"put": 9.5, "replace": 11.5, "pause": 12.5, "resume": 14.5, "delete": 15.5}
+        self.log("schedule", 16, name="s", **{step: call(at) for step, at in times.items()})
+        for at in (10, 11, 12, 15):
+            self.tick(at, 1 if at < 12 else 2)
+
+    def _operations(self) -> None:
+        self.add("cancelled", "plain.1", 10, 11)
+        self.cancel("cancelled")
+        self.log("cancel", 9, id="cancelled", item="cancelled", **call(9, "cancelled"))
+        self.add("replayed", "plain.1", 10, 11)
+        self.log("requeue", 9, item="replayed", **call(9, 1))
+        self.add("paused", "plain.1", 10, 11)
+        self.log("gate", 9, name="its queue was paused", items=["paused"], start=5, end=9)
+        self.log("result", 106, id="result", item="result", **call(106, "result"))
+        for item, days in {"young": 6, "old": 8}.items():
+            self.add(item, "retained", 10, 11)
+            self.log("aged", 12, item=item, days=days, **call(12))
+            self.log("old_row", 12, table="chaos_receipt", item=item, days=days, status="sent", **call(12))
+        self.delete("old")
+        self.insert("chaos_receipt", item="young")
+        self.insert("chaos_old_receipt", item="old")
+
+    def _rows(self) -> None:
+        self.add("row", "chaos_lease", 10, 11)
+        self.add("advisory", "chaos_advisory_lock", 10, 11, account=1)
+        self.add("first", "chaos_fifo", 10, 11, account=1)
+        self.add("second", "chaos_fifo", 11, 12, account=1)
+        self.join("first", "second")
+        self.add("poison", "chaos_mail", 10, 11)
+        self.event("end", "poison")["outcome"] = "fail"
+        self.tables["chaos_dead_mail"].append(self.tables["chaos_mail"].pop())
 
     def log(self, event: str, at: float, **fields: Any) -> None:
         self.events.append({"event": event, "at": at, **fields})
+
+    def fault(self, kind: str, component: str, at: float, detail: str | None = None) -> None:
+        self.log("fault", at + 1, id=kind, kind=kind, component=component, start=at, detail=detail or component)
+
+    def stall(self, start: float, end: float) -> None:
+        self.events = [each for each in self.events if each["event"] != "beat" or not start < each["at"] < end]
 
     def event(self, event: str, id: str | None) -> dict:
         return next(each for each in self.events if (each["event"], each.get("id")) == (event, id))
 
     def request(self, item: str, name: str, at: float = 6, mode="commit", ack=True, **fields: Any) -> None:
-        self.log("request", at, id=item, kind="jobs", mode=mode, items=[{"id": item, "name": name, **fields}])
+        kind, items = "rows" if name in SETUP["queue_tables"] else "jobs", [{"id": item, "name": name, **fields}]
+        self.log("request", at, id=item, kind=kind, mode=mode, schema=None, items=items)
         if ack:
-            self.log("ack", at, id=item, job_ids=[len(self.rows)])
+            self.log("ack", at, id=item, job_ids=[len(self.rows)], created=[True])
 
-    def execute(self, id: str, item: str, start: float, end: float, attempt: int = 1) -> None:
+    def join(self, first: str, second: str) -> None:
+        """Move the second item into the request of the first."""
+        self.events.remove(request := self.event("request", second))
+        self.event("request", first)["items"] += request["items"]
+
+    def duplicate_of(self, item: str, at: float) -> None:
+        row = self.rows[item]
+        self.request(f"{item} at {at}", row["job"], at, key=row["key"])
+        self.events[-1].update(job_ids=[row["id"]], created=[False])
+
+    def execute(self, id: str, item: str, start: float, end: float, attempt=1, worker=7, outcome="returned") -> None:
         row = self.rows.get(item, {"id": 0, "job": "plain.1"})
-        fields = {"name": row["job"], "job_id": row["id"], "attempt": attempt, "worker": 7, "run_at": start}
-        self.log("start", start, id=id, item=item, **fields)
-        self.log("end", end, id=id, returned=True)
+        fields = {"name": row["job"], "job_id": row["id"], "attempt": attempt, "worker": worker, "run_at": start}
+        self.log("start", start, id=id, item=item, key=row.get("key"), queue=row.get("queue"), **fields)
+        self.log("end", end, id=id, outcome=outcome)
 
-    def store(self, item: str, name: str, start: float, end: float, attempt: int = 1, key: str | None = None) -> None:
+    def store(self, item: str, name: str, start: float, end: float, attempt: int = 1, **fields: Any) -> None:
         """Add a job or a row that succeeded."""
         self.rows[item] = row = {"id": len(self.rows) + 1, "job": name, "attempt": attempt}
         if name in SETUP["queue_tables"]:
             row.update(item=item, processed_at=end)
         else:
-            row.update(payload=json.dumps({"item": item}), key=key, state="succeeded", max_attempts=3)
-            row.update(claimed_by=WORKER, run_at=start, created_at=start, claimed_at=start, finished_at=end)
+            row.update({column: fields.get(column, DEFAULTS.get(column)) for column in ("key", "queue", "priority")})
+            row.update(payload=json.dumps({"item": item}), state="succeeded", claimed_by=WORKER)
+            row.update(run_at=start, created_at=start, claimed_at=start, finished_at=end)
+            self.log("settled", end, id=item, name=name, job_id=row["id"], attempt=attempt, state="succeeded")
         self.tables.get(name, self.tables["rowlock_job"]).append(row)
         self.execute(item, item, start, end, attempt)
-        if name.startswith(("transactional.", "chaos_")):
+        if name.startswith("transactional.") or SETUP["queue_tables"].get(name, {}).get("transactional"):
             self.insert("chaos_effect", execution=item, item=item)
         if name.startswith("result."):
-            self.insert("rowlock_result", job_id=row["id"], value=json.dumps(item))
+            self.insert("rowlock_result", job_id=row["id"], value=json.dumps(item), expires_at=end + 5)
 
-    def add(self, item: str, name: str, start: float, end: float, attempt: int = 1, **fields: Any) -> None:
-        self.store(item, name, start, end, attempt, fields.get("key"))
-        self.request(item, name, start, **fields)
+    def add(self, item: str, name: str, start: float, end: float, attempt=1, at: float = 6, **fields: Any) -> None:
+        self.store(item, name, start, end, attempt, **fields)
+        self.request(item, name, at, **fields)
 
-    def lose(self, item: str, start: float, end: float) -> None:
-        """Add a first attempt that lost its lease."""
-        self.execute(f"stale {item}", item, start, end)
-        claim = {"job_id": self.rows[item]["id"], "attempt": 1, "worker": WORKER}
-        self.insert("rowlock_attempt", **claim, outcome="lost", started_at=start, ended_at=end)
+    def tick(self, at: int, version: int = 2) -> None:
+        self.store(f"tick{at}", "run_time", at, at + 0.1)
+        self.rows[f"tick{at}"]["payload"] = json.dumps({"schedule": "s", "version": version})
+
+    def cancel(self, item: str) -> None:
+        """Turn a job into one that was cancelled before it ran."""
+        self.rows[item].update(state="cancelled", attempt=0, claimed_by=None)
+        for event in ("start", "end", "settled"):
+            self.events.remove(self.event(event, item))
+
+    def fail(self, item: str, start: float, end: float, outcome="fail", stored="failed", worker=7) -> None:
+        """Add a first attempt that didn't succeed."""
+        self.execute(f"stale {item}", item, start, end, worker=worker, outcome=outcome)
+        claim = {"job_id": self.rows[item]["id"], "attempt": 1, "worker": f"host:{worker}-abc"}
+        self.insert("rowlock_attempt", **claim, outcome=stored, started_at=start, ended_at=end)
+
+    def lose(self, item: str, start: float, end: float, worker: int = 7) -> None:
+        self.fail(item, start, end, "returned", "lost", worker)
+
+    def lose_new(self, start: float) -> None:
+        """Add a job that worker 7 lost when its lease had ended."""
+        self.add("x", "plain.1", start + 3, start + 4, attempt=2)
+        self.lose("x", start, start + 2)
+
+    def attempt_of(self, item: str) -> dict:
+        return next(row for row in self.tables["rowlock_attempt"] if row["job_id"] == self.rows[item]["id"])
 
     def insert(self, table: str, **row: Any) -> None:
         self.tables[table].append(row)
@@ -141,22 +266,49 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "completion: a job is stuck": lambda e: e.rows["plain"].update(state="running"),
     "completion: a job is blocked": lambda e: e.rows["plain"].update(state="blocked"),
     "completion: a job is dead with attempts left": lambda e: e.rows["plain"].update(state="dead"),
-    "completion: too many attempts": lambda e: e.rows["result"].update(max_attempts=1),
-    "completion: a row is stuck": lambda e: e.rows["row"].update(processed_at=None),
+    "completion: too many attempts": lambda e: e.rows["plain"].update(attempt=4),
+    "completion: cancelled by nobody": lambda e: e.cancel("plain"),
+    "queue_tables: a row is stuck": lambda e: e.rows["row"].update(processed_at=None),
     "delivery: a job that nobody enqueued": lambda e: e.store("x", "plain.1", 10, 11),
     "delivery: another job's arguments": lambda e: e.event("start", "plain").update(item="member"),
     "delivery: another handler": lambda e: e.event("start", "plain").update(name="plain.2"),
     "delivery: another schema": lambda e: e.event("start", "plain").update(schema="b"),
-    "delivery: too early": lambda e: e.rows["plain"].update(run_at=11),
-    "leases: one attempt ran twice": lambda e: e.execute("x", "plain", 9, 12),
-    "leases: twice before the shutdown": lambda e: e.event("sigterm", None).update(at=30),
-    "leases: taken from a live worker": lambda e: e.lose("result", 9, 10.5),
+    "delivery: another queue": lambda e: e.event("start", "plain").update(queue="b"),
+    "delivery: another priority": lambda e: e.rows["plain"].update(priority=1),
+    "delays: too early, although run_at agrees": lambda e: e.add("x", "plain.1", 10, 11, at=9, delay=2),
+    "delays: before its run_at": lambda e: e.add("x", "plain.1", 10, 11, run_at=11),
+    "delays: too late": lambda e: e.add("x", "plain.1", 10, 11, delay=2),
+    "priorities: overtaken": lambda e: e.event("start", "patient").update(at=9),
+    "slots: one too many": lambda e: e.add("x", "plain.1", 10, 11, queue="one"),
+    "retries: no backoff": lambda e: e.event("start", "retried").update(at=11.5),
+    "retries: too long a backoff": lambda e: e.event("start", "retried").update(run_at=14),
+    "retries: after Dead": lambda e: e.event("end", "stale retried").update(outcome="dead"),
+    "retries: a snooze is counted": lambda e: e.event("end", "stale retried").update(outcome="snooze"),
+    "retries: a crash isn't counted": lambda e: e.rows["result"].update(attempt=1),
+    "timeouts: a late success": lambda e: e.rows["hung"].update(attempt=1),
+    "timeouts: not stopped": lambda e: e.event("end", "stale hung").update(at=15),
+    "timeouts: stopped early": lambda e: e.event("end", "stale hung").update(at=10.1),
+    "expiry: started late": lambda e: e.add("x", "plain.1", 10, 11, expires=1),
+    "expiry: cancelled early": lambda e: e.rows["expired"].update(finished_at=6.5),
+    "settlements: one attempt ran twice": lambda e: e.execute("x", "plain", 9, 12),
+    "settlements: twice before the shutdown": lambda e: e.event("sigterm", None).update(at=130),
+    "settlements: a success is dropped": lambda e: e.event("settled", "result").update(attempt=1),
+    "leases: taken during the first lease": lambda e: (e.lose_new(150), e.attempt_of("x").update(ended_at=151)),
+    "leases: taken after a renewal": lambda e: e.attempt_of("cut off").update(ended_at=152.5),
+    "causes: no fault": lambda e: e.events.remove(e.event("fault", "connection-reset")),
+    "causes: a fault of another client": lambda e: e.event("fault", "connection-reset").update(detail="worker-2"),
+    "causes: a fault of another worker": lambda e: e.lose_new(100),
+    "causes: a fault long ago": lambda e: e.lose_new(180),
+    "causes: a clock jumped": lambda e: (e.lose_new(180), e.fault("clock-skew", "clocks", 180)),
+    "quiet: a lost lease": lambda e: e.lose_new(30),
+    "quiet: a row ran twice": lambda e: e.execute("x", "first", 8, 9),
+    "quiet: beside a timed-out attempt": lambda e: e.event("end", "stale hung").update(at=12.5),
     "rollback: the job ran": lambda e: e.execute("x", "undone", 10, 11),
     "rollback: a job outlived its failed transaction": lambda e: e.store("unknown", "plain.1", 10, 11),
     "transactional_effects: twice": lambda e: e.insert("chaos_effect", execution="x", item="effect"),
     "transactional_effects: twice for a row": lambda e: e.insert("chaos_effect", execution="x", item="row"),
     "transactional_effects: never": lambda e: e.tables["chaos_effect"].pop(0),
-    "transactional_effects: of a failed handler": lambda e: e.event("end", "effect").update(returned=False),
+    "transactional_effects: of a failed handler": lambda e: e.event("end", "effect").update(outcome="fail"),
     "fencing: a stale result": lambda e: e.tables["rowlock_result"][0].update(value='"stale result"'),
     "fencing: no result": lambda e: e.tables["rowlock_result"].clear(),
     "fencing: a result of a dead job": lambda e: e.rows["result"].update(state="dead"),
@@ -166,18 +318,24 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "fencing: a later attempt": lambda e: e.execute("x", "plain", 21, 22, attempt=2),
     "fencing: success after a long pause": lambda e: e.log("pause", 19, worker=7, start=14),
     "fencing: a stale effect of a row": lambda e: e.execute("x", "row", 10.5, 12, attempt=2),
-    "locks: claims overlap": lambda e: e.rows["lock2"].update(claimed_at=10.9),
-    "locks: handlers overlap": lambda e: e.event("start", "lock2").update(at=10.9),
-    "locks: within the lease of a lost attempt": lambda e: e.tables["rowlock_attempt"][1].update(started_at=9),
+    "locks: claims overlap": lambda e: e.rows["lock2"].update(claimed_at=103.9),
+    "locks: handlers overlap": lambda e: e.event("start", "lock2").update(at=103.9),
+    "locks: within the lease of a lost attempt": lambda e: e.attempt_of("lock2").update(started_at=102),
+    "locks: within its renewed lease": lambda e: e.log("renewals", 102, leases=[[e.rows["lock2"]["id"], 99, 104]]),
     "locks: advisory": lambda e: e.add("x", "chaos_advisory_lock", 10.5, 12, account=1),
     "limits: concurrency": lambda e: e.add("x", "limit.two", 10.5, 12, account=3),
     "limits: per account": lambda e: e.add("x", "limit.each", 10.5, 12, account=1),
     "limits: rate": lambda e: e.add("x", "limit.rate", 19.9, 21, account=1),
-    "keys: two active jobs": lambda e: e.add("x", "keyed", 10.5, 12, key="k"),
-    "keys: a duplicate of nothing": lambda e: e.request("x", "keyed", key="other"),
-    "debounce: the newest is dropped": lambda e: e.request("x", "debounced", 10.5, key="d"),
+    "keys: two active jobs": lambda e: e.add("x", "keyed.plain", 10.5, 12, key="k"),
+    "keys: a duplicate of nothing": lambda e: e.request("x", "keyed.plain", key="other"),
+    "keys: a duplicate of a finished job": lambda e: e.duplicate_of("key", 12),
+    "keys: a duplicate after the window": lambda e: e.duplicate_of("window", 15),
+    "keys: a new job within the window": lambda e: e.add("x", "keyed.window", 13, 14, at=13, key="k"),
+    "debounce: too early": lambda e: e.event("start", "newest").update(at=9.5),
+    "debounce: after debounce_max": lambda e: e.event("start", "newest").update(run_at=13),
+    "debounce: the newest is dropped": lambda e: e.request("x", "debounced", 10.5, **DEBOUNCE),
     "debounce: older arguments win": lambda e: e.store("superseded", "debounced", 12, 13, key="d"),
-    "debounce: the successor overlaps": lambda e: e.add("x", "debounced", 10.5, 12, key="d"),
+    "debounce: the successor overlaps": lambda e: e.add("x", "debounced", 10.5, 12, at=9.5, **DEBOUNCE),
     "batches: no callback": lambda e: e.delete("callback"),
     "batches: two callbacks": lambda e: e.duplicate("callback"),
     "batches: an early callback": lambda e: e.rows["member"].update(finished_at=12.5),
@@ -189,13 +347,35 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "schedules: too early": lambda e: e.rows["all20"].update(created_at=19),
     "schedules: latest catches up": lambda e: e.rows["latest10"].update(created_at=40),
     "schedules: skip overlaps": lambda e: e.rows["skip10"].update(finished_at=31),
+    "run_time_schedules: before the put": lambda e: e.tick(9),
+    "run_time_schedules: a gap": lambda e: e.delete("tick11"),
+    "run_time_schedules: a late start": lambda e: e.delete("tick10"),
+    "run_time_schedules: in the pause": lambda e: e.tick(13),
+    "run_time_schedules: after the deletion": lambda e: e.tick(16),
+    "run_time_schedules: old arguments": lambda e: (e.delete("tick15"), e.tick(15, version=1)),
+    "cancel: the job stays": lambda e: e.rows["cancelled"].update(state="succeeded"),
+    "cancel: it starts": lambda e: e.execute("x", "cancelled", 10, 11),
+    "cancel: it isn't stopped": lambda e: e.execute("x", "cancelled", 8, 14),
+    "requeue: the attempts stay": lambda e: e.event("start", "replayed").update(attempt=2),
+    "pause: a job starts": lambda e: e.event("start", "paused").update(at=8),
+    "results: another value": lambda e: e.event("result", "result").update(answer="stale result"),
+    "results: expired early": lambda e: e.event("result", "result").update(error="ResultExpired"),
+    "results: a wrong failure": lambda e: e.event("result", "result").update(error="JobFailed"),
+    "results: kept too briefly": lambda e: e.tables["rowlock_result"][0].update(expires_at=106),
+    "retention: a young job is deleted": lambda e: e.delete("young"),
+    "retention: an old job stays": lambda e: e.insert("rowlock_job", **e.rows["old"]),
+    "retention: an unfinished job is deleted": lambda e: e.event("end", "old").update(outcome="dead"),
+    "retention: a row isn't archived": lambda e: e.tables["chaos_old_receipt"].clear(),
+    "queue_tables: a failed row is lost": lambda e: e.tables["chaos_dead_mail"].clear(),
+    "queue_tables: too many attempts": lambda e: e.execute("x", "poison", 13, 14, attempt=2, outcome="fail"),
+    "queue_tables: out of order": lambda e: e.event("start", "second").update(at=10.5),
     "liveness: a worker exited": lambda e: e.log("failure", 20, detail="worker-1 exited"),
 }
 
 
 def test_a_correct_history_passes_every_rule() -> None:
     for verdict in checker.check(Evidence().history()):
-        assert verdict.checks, verdict
+        assert verdict.cases, verdict
         assert not verdict.violations
 
 
@@ -204,11 +384,35 @@ def test_a_correct_history_passes_every_rule() -> None:
 def test_a_planted_violation_is_caught(name: str) -> None:
     evidence = Evidence()
     PLANTED[name](evidence)
-    assert name.partition(":")[0] in {each.rule for each in checker.check(evidence.history()) if each.violations}
+    assert name.partition(":")[0] in {each.rule.name for each in checker.check(evidence.history()) if each.violations}
+
+
+@pytest.mark.parametrize("start", [30, 180])
+def test_a_measured_stall_explains_a_lost_lease(start: int) -> None:
+    evidence = Evidence()
+    evidence.lose_new(start)
+    evidence.stall(start, start + 1)
+    assert not [each for each in checker.check(evidence.history()) if each.violations]
+
+
+def test_a_rule_with_too_few_cases_is_not_tested() -> None:
+    def status(evidence: Evidence) -> str:
+        history = evidence.history()
+        [line] = (line for line in checker.summary(history, checker.check(history)).splitlines() if "rollback:" in line)
+        return line[:10].strip()
+
+    evidence = Evidence()
+    evidence.fault("worker-sigkill", "worker-2", 6)
+    assert status(evidence) == "NOT TESTED"
+    for number in range(5):
+        evidence.request(f"undone {number}", "plain.1", 20, mode="rollback", ack=False)
+    assert status(evidence) == "NOT TESTED"  # only two of the seven overlap a fault
+    evidence.fault("worker-sigkill", "worker-2", 20)
+    assert status(evidence) == "ok"
 
 
 def test_each_rule_has_a_planted_violation() -> None:
-    assert {name.partition(":")[0] for name in PLANTED} == {rule.__name__ for rule in checker.RULES}
+    assert {name.partition(":")[0] for name in PLANTED} == {rule.name for rule in checker.RULES}
 
 
 def test_the_checker_needs_only_the_standard_library(tmp_path: Path) -> None:
@@ -230,4 +434,5 @@ def test_the_report_shows_violations_and_faults(tmp_path: Path) -> None:
     page = report.write(history, checker.check(history), tmp_path).read_text(encoding="utf-8")
     assert ">1 violation<" in page
     assert "&lt;b&gt; exited" in page
-    assert "0:01 · 1 s · worker-1" in page
+    assert "1:35 · 1 s · worker-2" in page
+    assert "not&nbsp;tested" in page

@@ -1,0 +1,79 @@
+"""What can explain a lost lease, a repeated run or a late reaction. Standard library only."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from itertools import pairwise
+from types import SimpleNamespace as Row
+
+RECOVERY = 15.0
+"""For how many seconds after its end a fault can have effects, such as a backoff or a statement that arrives late."""
+JITTER = 0.1
+"""A beat that is late by less than this is no stall."""
+LIMITED_JITTER = 0.01
+"""The same in a queue with locks or limits. Their claims take turns, and each takes many round trips."""
+STALL = 0.5
+"""The seconds of stalls that count as a cause. It takes 2 s without a renewal to lose a lease."""
+HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay"}
+"""The faults of one client that also concern the others, because its open transactions keep their locks."""
+
+
+class Causes:
+    """The faults of a run, and the stalls that its workers have measured. All times are those of the log."""
+
+    def __init__(self, events: dict[str, list[Row]], beat: float) -> None:
+        self._faults = [each for each in (*events["fault"], *events["missed"]) if each.kind != "clock-skew"]
+        self._injected = [each for each in self._faults if each.event == "fault"]
+        self._hosts = {each.worker: each.host for each in events["beat"]}
+        self._beat = beat
+        self._beats: dict[int, list[float]] = defaultdict(list)
+        for each in events["beat"]:
+            self._beats[each.worker].append(each.at)
+        self._sigterms = {each.worker: each.at for each in events["sigterm"]}
+
+    def of(self, worker: int, start: float, end: float, jitter: float = JITTER) -> str | None:
+        """Return what has disturbed the worker with this process id between these times, if anything has."""
+        for fault in self._faults:
+            if fault.start <= end and start <= fault.at + RECOVERY and self._concerns(fault, self._hosts.get(worker)):
+                return fault.kind
+        if self._sigterms.get(worker, math.inf) <= end:
+            return "shutdown"
+        return "stall" if self._stalled(worker, start, end, jitter) >= STALL else None
+
+    def of_anybody(self, start: float, end: float) -> bool:
+        """Return whether anything has disturbed any worker between these times."""
+        if any(fault.start <= end and start <= fault.at + RECOVERY for fault in self._faults):
+            return True
+        return any(
+            self.of(worker, start, end)
+            for worker, beats in self._beats.items()
+            if start <= beats[-1] + RECOVERY and beats[0] <= end
+        )
+
+    def was_working(self, worker: int, at: float) -> bool:
+        """Return whether the worker was alive at this time, and not shutting down."""
+        return any(beat > at for beat in self._beats.get(worker, [])[-1:]) and self._sigterms.get(worker, math.inf) > at
+
+    def during_a_fault(self, start: float, end: float) -> bool:
+        return any(fault.start <= end and start <= fault.at for fault in self._injected)
+
+    def hit_the_database(self, start: float, end: float) -> bool:
+        faults = (each for each in self._faults if each.component == "database")
+        return any(fault.start <= end and start <= fault.at for fault in faults)
+
+    def _concerns(self, fault: Row, host: str | None) -> bool:
+        if host is None or fault.kind in HOLD_LOCKS:
+            return True
+        if fault.component == "network":
+            return fault.detail in (host, None)
+        return fault.component == host or not fault.component.startswith("worker-")
+
+    def _stalled(self, worker: int, start: float, end: float, jitter: float) -> float:
+        """Return for how many seconds the worker's beats were overdue. Before its first and after its last, all are."""
+        beats = self._beats.get(worker, [])
+        first, last = bisect_left(beats, start), bisect_right(beats, end)
+        around = [beats[first - 1] if first else -math.inf, *beats[first:last], *(beats[last : last + 1] or [math.inf])]
+        gaps = ((before + self._beat, after) for before, after in pairwise(around))
+        return sum(after - due for due, after in gaps if after - due > jitter)

@@ -1,0 +1,86 @@
+"""The numbers of the workload, and the configuration of a process. The run logs them for the checker."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+LEASE = 3.0
+WAIT = 1.0
+"""The seconds that a handler asks for with `Retry` or `Snooze`."""
+BEAT = 0.25
+"""The seconds between two probes of a worker."""
+QUIET = 15
+"""The default seconds without faults at the start of a run."""
+PLAIN_JOBS = 120
+QUEUES = {
+    "default": 64,
+    "features": 24,
+    "transactional": 2,
+    "limited": 8,
+    "limited_too": 8,
+    "processes": 1,
+    "ordered": 1,
+    "paused": 4,
+}
+LIMITS = {
+    "concurrency": {"concurrency": 3},
+    "per_account": {"concurrency": 2, "per": "{account}"},
+    "rate": {"rate": 6, "every": 1},
+    "both": {"concurrency": 1, "rate": 3, "every": 1, "per": "{account}"},
+}
+SCHEDULES = {
+    "schedule.cron": {"period": 60, "catch_up": "all", "overlap": "allow"},
+    "schedule.all": {"period": 2, "catch_up": "all", "overlap": "allow"},
+    "schedule.latest": {"period": 2, "catch_up": "latest", "overlap": "allow"},
+    "schedule.skip": {"period": 2, "catch_up": "all", "overlap": "skip"},
+}
+QUEUE_TABLES = {
+    "chaos_lease": {"form": "lease", "transactional": True},
+    "chaos_plain": {"form": "lease", "transactional": False},
+    "chaos_row_lock": {"form": "row_lock", "transactional": True},
+    "chaos_advisory_lock": {"form": "advisory_lock", "transactional": True},
+    "chaos_fifo": {"form": "lease", "transactional": False, "fifo": True},
+    "chaos_mail": {"form": "lease", "transactional": False, "max_attempts": 3, "dead_letter": "chaos_dead_mail"},
+}
+"""A table with a dead letter deletes its finished rows. The others keep them."""
+
+
+@dataclass(frozen=True)
+class Config:
+    """The configuration of one process."""
+
+    url: str
+    folder: str
+    settings: dict[str, Any]
+    claim_forms: Sequence[str]
+    release: int = 0
+    host: str = ""
+
+    @staticmethod
+    @cache
+    def current() -> Config:
+        """Return the configuration of this worker or handler process."""
+        return Config(**json.loads(os.environ["CHAOS_CONFIG"]))
+
+    @property
+    def is_sqlite(self) -> bool:
+        return self.url.startswith("sqlite")
+
+    @property
+    def queue_tables(self) -> list[str]:
+        return [name for name, table in QUEUE_TABLES.items() if table["form"] in self.claim_forms]
+
+    @property
+    def transaction_seconds(self) -> float:
+        """The longest sleep of a transactional handler. On SQLite, nobody else can write meanwhile."""
+        return 0.02 if self.is_sqlite else 0.4
+
+    @property
+    def transaction_lease(self) -> float:
+        """The lease of transactional handlers. On SQLite, it must be longer than their timeout."""
+        return LEASE + 1 if self.is_sqlite else LEASE

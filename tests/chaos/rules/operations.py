@@ -1,0 +1,76 @@
+"""What an operator or a caller asks for after the enqueue."""
+
+from __future__ import annotations
+
+from chaos.history import History
+from chaos.rules.base import Cases, case, label, rule
+
+
+@rule("cancel requests that were accepted")
+def cancel(h: History) -> Cases:
+    """A cancelled job stopped, and didn't start again"""
+    for call in (each for each in h.cancels.values() if each.answer and not h.requeues[each.item]):
+        for job in h.jobs_by_item[call.item]:
+            runs, span = h.executions_by_job[job.id], (call.sent, h.span(job)[1])
+            # A handler may complete its work before the request reaches it.
+            allowed = {"cancelled"} if call.answer == "cancelled" else {"cancelled", "succeeded"}
+            yield case(job.state in allowed, f"{label(job)} is {job.state} after it was cancelled", span)
+            for each in runs:
+                if not h.causes.of(each.worker, call.sent, max(call.answered, each.end or each.start)):
+                    late = (each.end or each.start) - call.answered
+                    yield case(late < 3, f"{label(job)} still ran {late:.3f} s after it was cancelled")
+            later = [each for each in runs if each.start > call.answered]
+            under_way = (call.answer == "running") + sum(each.outcome == "lost" for each in h.failed_attempts[job.id])
+            yield case(len(later) <= under_way, f"{label(job)} started {len(later)} times after it was cancelled")
+
+
+@rule("replayed and restored jobs", minimum=3, under_fault=1)
+def requeue(h: History) -> Cases:
+    """A replayed or restored job ran again, from its first attempt"""
+    for call in (each for each in h.events["requeue"] if each.answer):
+        for job in h.jobs_by_item[call.item]:
+            if not h.was_interrupted(job):
+                first = next((each for each in h.executions_by_job[job.id] if each.start > call.sent), None)
+                message = f"{label(job)} was requeued, ran as attempt {first and first.attempt}, and is {job.state}"
+                yield case(
+                    first and first.attempt == 1 and job.state == "succeeded", message, (call.sent, h.span(job)[1])
+                )
+
+
+@rule("jobs that were enqueued meanwhile", minimum=3, under_fault=1)
+def pause(h: History) -> Cases:
+    """No job started while its queue was paused or its limit was 0"""
+    for gate in h.events["gate"]:
+        for item in (h.items[id] for id in gate.items if h.items[id].request.end < gate.end):
+            # A claim that was frozen halfway may not know of the pause.
+            runs = [each for each in h.executions_by_item[item.id] if each.start < gate.end]
+            started = any(not h.causes.of(each.worker, gate.start, each.start) for each in runs)
+            yield case(not started, f"{item.id} ({item.name}) started while {gate.name}", (gate.start, gate.end))
+
+
+@rule("answers", minimum=3, under_fault=1)
+def results(h: History) -> Cases:
+    """A caller got the job's result or failure, for as long as it is kept"""
+    for call in h.events["result"]:
+        for job in h.jobs_by_item[call.item]:
+            last, span = h.successful_execution(job), (h.span(job)[0], call.answered)
+            kept_until = h.span(job)[1] + h.declared(job.job)["keep_result"]
+            where = f"the result of {label(job)}, which is {job.state},"
+            if call.error is None:
+                yield case(last and call.answer == last.id, f"{where} was {call.answer!r}", span)
+                fresh = call.sent < kept_until + 0.8 or h.causes.of_anybody(*span)
+                yield case(fresh, f"{where} was still given {call.sent - kept_until:.3f} s after it had expired")
+            elif call.error == "ResultExpired":
+                yield case(last and call.answered > kept_until - h.clock_error, f"{where} expired early", span)
+            elif call.error in {"JobFailed", "NotFound"}:
+                yield case(call.error == "JobFailed" and job.state == "dead", f"{where} was {call.error}", span)
+    for row in h.tables["rowlock_result"]:
+        if (job := h.jobs.get(row.job_id)) and job.finished_at:
+            kept, wanted = row.expires_at - job.finished_at, h.declared(job.job).get("keep_result", 0)
+            yield case(
+                wanted - 0.1 < kept < wanted + 300,
+                f"the result of {label(job)} is kept for {kept:.0f} s instead of {wanted}",
+            )
+
+
+RULES = (cancel, requeue, pause, results)

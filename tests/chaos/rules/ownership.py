@@ -1,0 +1,180 @@
+"""Who holds a job, and why it ran again."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from typing import NamedTuple
+
+from chaos.causes import JITTER, LIMITED_JITTER
+from chaos.history import Execution, History, Row, group, pid_of
+from chaos.rules.base import Cases, Span, case, label, rule
+
+FINAL = {"succeeded", "dead", "cancelled"}
+LIMITED_QUEUES = {"limited", "limited_too", "paused"}
+
+
+@rule("jobs and rows that went on after a lost lease", minimum=3)
+def fencing(h: History) -> Cases:
+    """No result came from a lost lease"""
+    pauses = group(h.events["pause"], lambda pause: pause.worker)
+    for job in h.jobs.values():
+        where, lost = label(job), [each for each in h.failed_attempts[job.id] if each.outcome == "lost"]
+        stored = [effect.execution for effect in h.effects_by_item[job.item]]
+        if job.id in h.results or (job.job.startswith("result.") and job.state == "succeeded"):
+            stored.append(h.results.get(job.id))
+        last = h.last_execution(job)
+        if job.state != "succeeded":
+            yield case(
+                not stored or (last and last.outcome == "dead" and stored == [last.id]),
+                f"{where} is {job.state}, but has a result",
+            )
+        elif not (last and last.returned):
+            yield case(
+                False, f"{where} succeeded, but the handler of its last claim, attempt {job.attempt}, never returned"
+            )
+        else:
+            yield case(
+                all(id == last.id for id in stored),
+                f"{where} has the result of {stored}, but execution {last.id} held the lease",
+            )
+            if not h.requeues[job.item]:  # that resets the attempts
+                later = any(each.attempt > job.attempt for each in h.executions_by_job[job.id])
+                yield case(not later, f"{where} succeeded at attempt {job.attempt}, but a later attempt ran")
+                own = all(each.attempt != job.attempt for each in lost)
+                yield case(
+                    own,
+                    f"{where} succeeded at attempt {job.attempt}, which had lost its lease",
+                    h.span(job) if lost else None,
+                )
+            expired = _expired_in_pause(last, pauses[last.worker], h.declared(job.job)["lease"])
+            yield case(not expired, f"{where} succeeded, although its lease expired while its worker was stopped")
+    for name in (name for name, table in h.setup.queue_tables.items() if table["form"] == "lease"):
+        for row in h.tables[name]:
+            if row.processed_at is not None and (runs := h.executions_by_item[row.item]):
+                last = max(runs, key=lambda each: (each.attempt, each.start))
+                own = last.returned and all(effect.execution == last.id for effect in h.effects_by_item[row.item])
+                span = (runs[0].start, last.start) if any(each.outcome != "fail" for each in runs[:-1]) else None
+                yield case(own, f"row {row.item} of {name} wasn't finished by its last attempt, {last.attempt}", span)
+
+
+def _expired_in_pause(execution: Execution, pauses: Iterable[Row], lease: float) -> bool:
+    # A renewal that was already sent can arrive up to one lease later, and add another.
+    return any(execution.start < each.start < min(each.at, execution.end) - 2 * lease for each in pauses)
+
+
+@rule("leases that a live worker lost", minimum=3)
+def leases(h: History) -> Cases:
+    """No job was taken from a live worker before its renewed lease had ended"""
+    for job in h.jobs.values():
+        for lost in (each for each in h.failed_attempts[job.id] if each.outcome == "lost"):
+            span = h.local(lost.started_at), h.local(lost.ended_at)
+            # A fail-over can undo a renewal that we have seen.
+            if h.causes.was_working(pid_of(lost.worker), span[1] + h.clock_error) and not h.causes.hit_the_database(
+                *span
+            ):
+                left = h.lease_end(job, lost) - lost.ended_at
+                yield case(
+                    left < 0.1, f"{label(job)} was taken from {lost.worker} with {left:.3f} s of its lease left", span
+                )
+
+
+@rule("jobs that a worker reported as ended", minimum=100)
+def settlements(h: History) -> Cases:
+    """An outcome that a worker reported as stored was final"""
+    for job in (job for job in h.jobs.values() if not h.requeues[job.item]):
+        for end in (each for each in h.settlements[job.id] if each.state in FINAL):
+            message = f"{label(job)} was reported as {end.state} at attempt {end.attempt}, but went on to {job.state}"
+            kept = job.state == end.state and (job.state == "cancelled" or job.attempt == end.attempt)
+            yield case(kept, message, (h.span(job)[0], end.at))
+    # A shutdown doesn't count the attempt, and neither does a snooze, or an outage in a handler's transaction.
+    stopping = {each.worker: each.at for each in h.events["sigterm"]}
+    for job in (
+        job for job in h.jobs.values() if not job.job.startswith("transactional.") and not h.requeues[job.item]
+    ):
+        for attempt, runs in group(h.executions_by_job[job.id], lambda each: each.attempt).items():
+            counted = [
+                each
+                for each in runs
+                if stopping.get(each.worker, math.inf) >= runs[-1].start and each.outcome != "snooze"
+            ]
+            yield case(len(counted) <= 1, f"{label(job)} ran attempt {attempt} {len(runs)} times")
+
+
+class Mishap(NamedTuple):
+    """Something that must not happen without a cause."""
+
+    what: str
+    worker: int
+    span: Span
+    queue: str | None
+
+
+def _mishaps(h: History) -> Iterator[Mishap]:
+    for job in h.jobs.values():
+        for each in h.failed_attempts[job.id]:
+            if each.outcome == "lost":
+                # A worker counts the lease from when it sent the claim, which may have waited for a lock.
+                span = h.local(each.started_at) - h.setup.lease, h.local(each.ended_at)
+                yield Mishap(
+                    f"{label(job)} lost the lease of attempt {each.attempt}", pid_of(each.worker), span, job.queue
+                )
+        if not h.requeues[job.item]:
+            yield from _repeats(h, label(job), h.executions_by_job[job.id], h.items.get(job.item))
+    for item in (item for item in h.committed_items if item.request.kind == "rows"):
+        yield from _repeats(h, f"row {item.id} of {item.name}", h.executions_by_item[item.id], item)
+
+
+def _repeats(h: History, where: str, runs: list[Execution], item: Row | None) -> Iterator[Mishap]:
+    """Yield each run that the one before didn't ask for, by failing or by hanging. A deadlock is a failure, too."""
+    for first, second in pairwise(runs):
+        span = first.start - h.setup.lease, second.start
+        hung = item is not None and "hang" in item.script and first.attempt == 1
+        if first.end and second.start < first.end:
+            yield Mishap(
+                f"{where} started attempt {second.attempt} beside attempt {first.attempt}",
+                first.worker,
+                span,
+                first.queue,
+            )
+        elif not hung and first.outcome not in {"fail", "retry", "snooze", "error"}:
+            # A transaction can get a pooled connection that a fault broke long ago.
+            span = (h.setup.at, span[1]) if _is_transactional(h, first) and h.faults_begin < span[1] else span
+            yield Mishap(
+                f"{where} ran again after attempt {first.attempt} ended with {first.outcome}",
+                first.worker,
+                span,
+                first.queue,
+            )
+
+
+def _cause(h: History, worker: int, span: Span, queue: str | None) -> str | None:
+    return h.causes.of(worker, *span, LIMITED_JITTER if queue in LIMITED_QUEUES else JITTER)
+
+
+def _is_transactional(h: History, run: Execution) -> bool:
+    return bool(h.setup.queue_tables.get(run.name, h.declared(run.name)).get("transactional"))
+
+
+@rule("lost leases and repeated runs")
+def causes(h: History) -> Cases:
+    """Every lost lease and every repeated run had a cause"""
+    for what, worker, span, queue in _mishaps(h):
+        if span[1] >= h.faults_begin:
+            yield case(_cause(h, worker, span, queue), f"{what}, without a fault or a stall of worker {worker}", span)
+
+
+@rule("jobs that ran before the faults, on a worker that didn't stall", minimum=100, under_fault=0)
+def quiet(h: History) -> Cases:
+    """Without faults, no lease was lost and no job ran twice"""
+    for what, worker, span, queue in _mishaps(h):
+        if span[1] < h.faults_begin:
+            yield case(_cause(h, worker, span, queue), f"{what}, before the first fault")
+    for each in h.executions.values():
+        span = each.start - h.setup.lease, (each.end or math.inf) + h.setup.lease
+        if span[1] < h.faults_begin and not _cause(h, each.worker, span, each.queue):
+            yield case(True, "", span)
+
+
+RULES = (fencing, leases, settlements, causes, quiet)
