@@ -78,7 +78,7 @@ def options(p: Producer) -> Requests:
 
 
 def expiry(p: Producer) -> Requests:
-    too_late = p.item("simple", {"delay": 2, "expires": 1})
+    too_late = p.item("simple", {"expires": 0.5}, script=["retry"])
     yield "jobs", [too_late, p.item("expiring", script=["fail"]), p.item("expiring", seconds=2.5)]
     yield "jobs", [p.item("expiring", {"delay": 2, "expires": 3600})]
 
@@ -113,7 +113,7 @@ def batches(p: Producer) -> Requests:
             p.item("simple", seconds=1.5),
             p.item("simple", script=["retry"]),
             p.item("simple", script=["dead"]),
-            p.item("simple", {"delay": 2, "expires": 1}),
+            p.item("expiring", script=["fail"]),
         ]
         members = [child, parent, *p.random.sample(others, p.random.randrange(3))]
         yield "batch", [p.item("transactional.callback"), *(members if p.random.random() < 0.9 else [])]

@@ -93,7 +93,7 @@ class Evidence:
         self.fail("retried", 10, 11)
         self.add("hung", "timeout.async", 12, 13, attempt=2, script=["hang"], timeout=1)
         self.fail("hung", 10, 11, "stopped", "timed_out")
-        self.add("expired", "plain.1", 10, 11, delay=2, expires=1)
+        self.add("expired", "plain.1", 10, 11, expires=1)
         self.cancel("expired")
 
     def _ownership(self) -> None:
@@ -289,6 +289,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "timeouts: not stopped": lambda e: e.event("end", "stale hung").update(at=15),
     "timeouts: stopped early": lambda e: e.event("end", "stale hung").update(at=10.1),
     "expiry: started late": lambda e: e.add("x", "plain.1", 10, 11, expires=1),
+    "expiry: retried": lambda e: e.event("request", "retried")["items"][0].update(expires=60),
     "expiry: cancelled early": lambda e: e.rows["expired"].update(finished_at=6.5),
     "settlements: one attempt ran twice": lambda e: e.execute("x", "plain", 9, 12),
     "settlements: twice before the shutdown": lambda e: e.event("sigterm", None).update(at=130),

@@ -175,8 +175,8 @@ def expiry(h: History) -> Cases:
         if (expires := h.option(item, "expires")) is None:
             continue
         request, runs = item.request, h.executions_by_job[job.id]
-        if item.delay and item.delay > expires:
-            yield case(not runs, f"{label(job)} ran, although it expired before it was due")
+        if item.script and not h.was_interrupted(job):  # the wait for the retry is longer than `expires`
+            yield case(len(runs) <= 1, f"{label(job)} was retried, although it expired before the retry was due")
         for each in runs:
             late = each.start - request.end - expires
             in_time = late < 1 or h.causes.of(each.worker, request.end + expires, each.start)
@@ -184,7 +184,7 @@ def expiry(h: History) -> Cases:
         if job.state == "cancelled":
             early = request.at + expires - h.local(job.finished_at)
             yield case(early <= h.clock_error, f"{label(job)} expired {early:.3f} s early", h.span(job))
-            cut_short = runs and runs[-1].outcome != "fail" and not h.was_interrupted(job)
+            cut_short = runs and runs[-1].outcome not in {"fail", "retry"} and not h.was_interrupted(job)
             yield case(not cut_short, f"{label(job)} expired during an attempt")
 
 
