@@ -144,6 +144,50 @@ def test_the_successor_runs_however_its_predecessor_ends(
     assert index.runs == ([1, 1, 3] if end == "replayed" else [1, 3])
 
 
+def test_every_page_of_successors_gets_its_turn(t: TestApp, index: Indexer, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: E10
+    monkeypatch.setattr(sql, "SUCCESSORS_PAGE", 2)
+    index.during = dict.fromkeys(range(5), lambda: Retry(after="1h"))
+    first = [index.enqueue(n, key=n) for n in range(5)]
+    drain_after(t, 5)
+    for n in range(5):
+        index.commit(f"after {n}", key=n)
+    assert drain_after(t, 5) == 0
+    t.jobs.cancel(first[-1].id)
+    assert (t.drain(), index.runs[-1]) == (1, "after 4")
+    assert drain_after(t, 3_600) == 8
+
+
+@rest
+async def test_the_successor_of_a_settled_job_does_not_wait_for_its_page(
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E10
+    live, runs, release = Live(app_factory, database), list[str](), Signal()
+    next_rows = sql.next_rows
+    monkeypatch.setattr(sql, "SUCCESSORS_PAGE", 1)
+    monkeypatch.setattr(sql, "next_rows", lambda conn, db, offset, _: next_rows(conn, db, offset))  # the first page
+
+    @live.jobs.job(**THRICE)
+    async def reindex(version: str) -> Retry | None:
+        runs.append(version)
+        if version == "runs":
+            await release.wait_async()
+        return Retry(after="1h") if version == "waits" else None
+
+    def successors(conn: sa.Connection, _: Any) -> int:
+        return len(conn.execute(sa.select(schema.debounce).where(schema.debounce.c.status == "successor")).all())
+
+    async with live.worker():
+        for key in ("waits", "runs"):
+            await reindex.using(key=key).aenqueue(key)
+            await wait_until_async(lambda key=key: key in runs)
+            await reindex.using(key=key, debounce=0.01).aenqueue("successor")
+        await wait_until_async(lambda: live.app.databases["default"].run(successors) == 2)
+        release.set()
+        await wait_until_async(lambda: "successor" in runs)
+
+
 @rest
 def test_a_new_job_replaces_a_successor_that_no_worker_has_enqueued(t: TestApp, index: Indexer, enqueue: Any) -> None:
     # contract: E10

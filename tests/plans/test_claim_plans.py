@@ -11,9 +11,10 @@ import sqlalchemy as sa
 
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
+from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import LIMITED
+from rowlock.store.types import LIMITED, JobVersion
 from support.databases import Database
 from support.jobtable import NOON, JobTable, statements
 from support.plans import Read, measure
@@ -43,8 +44,6 @@ def crowd(jobs: JobTable, queue: str, kind: str) -> None:
     front = {"queue": queue, "priority": 1, "job": NAMES[0]}
     if kind == "future":
         jobs.add(CROWD, **front, run_at=NOON + timedelta(days=1))
-    elif kind == "unknown":
-        jobs.add(CROWD, **front | {"job": "unknown"})
     elif kind == "locked":
         jobs.add(CROWD, **front, wait_key=LIMITED, lock_name=queue)
         source = JobLeases(jobs.source(queue, jobs=NAMES))
@@ -52,7 +51,7 @@ def crowd(jobs: JobTable, queue: str, kind: str) -> None:
             jobs.db.run(source.claim, 4, Skip(limited=True))
 
 
-@pytest.mark.parametrize("in_front", ["nothing", "future", "locked", "unknown"])
+@pytest.mark.parametrize("in_front", ["nothing", "future", "locked"])
 def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front: str) -> None:
     # contract: S5, S7, C2
     costs = []
@@ -69,12 +68,57 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         claim = cost(jobs, source.claim, 4, Skip(suspects=Admit.ONE))
         assert [record.id for record in claim[0].answer] == [first, *ids[:3]]
         costs.append((idle, claim))
-    # An unknown job costs its row, and one probe of the version set.
-    allowed = 80 + (2 * CROWD if in_front == "unknown" else 0)
     for (with_one, size_with_one), (with_all, size_with_all) in zip(*costs, strict=True):
-        assert with_all.rows <= min(allowed, with_one.rows + 20), (with_one, with_all)
+        assert with_all.rows <= min(80, with_one.rows + 20), (with_one, with_all)
         assert size_with_all <= 1.05 * size_with_one
-    assert not any(row.attempt for row in jobs.rows() if row.job == "unknown")
+
+
+@pytest.mark.parametrize("analyzed", [False, True])
+def test_a_backlog_of_unknown_jobs_costs_nothing(jobs: JobTable, analyzed: bool) -> None:
+    # contract: S5, S7, C2
+    source, later = JobLeases(jobs.source(jobs=NAMES)), NOON + timedelta(days=1)
+    jobs.db.run(source.peek)
+    for other in ({"job": "unknown"}, {"job": "job0", "fingerprint": "new"}, {"job": "unknown", "wait_key": LIMITED}):
+        jobs.add(CROWD, priority=5, **other)
+    jobs.add(300, job="job0", priority=1, run_at=later)
+    jobs.add(300, job="job0", queue="another")
+    if analyzed:
+        with jobs.db.engine().begin() as conn:
+            conn.exec_driver_sql(
+                f"ANALYZE {'' if conn.engine.name in {'sqlite', 'postgresql'} else 'TABLE'} rowlock_job"
+            )
+    jobs.clock.move(seconds=10)
+    jobs.db.run(source.peek)
+    idle = cost(jobs, source.peek)[0]
+    assert idle.answer[:2] == (False, 86_390)
+
+    def add(job: str, priority: int, **columns: Any) -> int:
+        return jobs.add(job=job, priority=priority, **columns)[0]
+
+    last, second, third, first = add("job0", 9), add("job0", 5), add("job1", 5), add("job1", 2)
+    locked = add("job1", 7, wait_key=LIMITED, lock_name="x")
+    poll = cost(jobs, source.peek)[0]
+    assert (poll.answer.due, poll.answer.limited) == (True, True)
+    claims = [cost(jobs, source.claim, 3, Skip())[0], cost(jobs, source.claim, 3, Skip(limited=True))[0]]
+    assert [[record.id for record in each.answer] for each in claims] == [[first, second, third], [locked, last]]
+    blocking = cost(jobs, block_unknown, {JobVersion(*each) for each in source.source.versions.lease_ms}, 3_600_000)[0]
+    assert max(each.rows for each in (idle, poll, blocking, *claims)) <= 400, (idle, poll, blocking, claims)
+
+    jobs.db.run(lambda conn, _: conn.execute(schema.pause.insert().values(queue="default", paused_at=NOON)))
+    add("job0", 5)
+    assert (jobs.db.run(source.peek).due, jobs.db.run(source.claim, 3, Skip())) == (False, [])
+
+
+def test_unknown_jobs_are_blocked_behind_those_that_are_not_due(jobs: JobTable) -> None:
+    # contract: S5, S7
+    old = []
+    for place in ({}, {"priority": 200}, {"wait_key": LIMITED}, {"queue": "z"}, {"queue": "z", "priority": 0}):
+        jobs.add(300, **place, run_at=NOON + timedelta(days=1))
+        old += jobs.add(**place)
+    jobs.add(300, queue="a", run_at=NOON + timedelta(days=1))
+    blocking = cost(jobs, block_unknown, set(), 0)[0]
+    assert {each.id for each in blocking.answer} == set(old)
+    assert blocking.rows <= 250, set(blocking.plans)
 
 
 def with_priorities(jobs: JobTable, priorities: range, **columns: Any) -> list[int]:

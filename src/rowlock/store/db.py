@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.notify_throttle import NotifyThrottle
-from rowlock.store.types import SYSTEM, Clock
+from rowlock.store.types import SYSTEM, Backlogs, Clock
 
 D = TypeVar("D", bound="SqlContext")
 P = ParamSpec("P")
@@ -71,6 +71,7 @@ class SqlContext:
         """Chosen from the URL, then corrected from the server's version string on the first connection."""
         self.version_sets: dict[str, datetime] = {}
         """When each version set was last found in the database, by its id."""
+        self.backlogs = Backlogs()
         self.skip_wait_lists_until: dict[str, float] = {}
         """For each queue, the monotonic time until which polls skip wait lists, because the last poll found none."""
         self.skip_limit_lock_until = 0.0

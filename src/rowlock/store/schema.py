@@ -8,7 +8,7 @@ from __future__ import annotations
 from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text, text
 
 from rowlock.model.payload.fingerprint import MAX_LENGTH
-from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE
+from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE, VERSION_QUEUE
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.utc_datetime import Instant
 
@@ -152,7 +152,7 @@ debounce = Table(
     Column("request", Text),
     Column("job_id", BigInteger, info={"outlives_job": True}),
     Column("created_at", Instant, nullable=False),
-    Column("check_at", Instant, nullable=False),
+    Column("check_at", Instant),  # NULL for a successor, which waits for its job and not for a time
 )
 """Debounced calls whose job isn't due yet, or doesn't exist yet."""
 
@@ -367,8 +367,15 @@ INDEXES = (
         where="state = 'pending'",
         mysql="state, queue, wait_key, priority, run_at, id, attempt",
     ),
-    # For finding pending jobs whose version no worker can run.
-    Index(job.name, "version", "job, fingerprint, run_at", where=BY_VERSION, mysql="pending_version, run_at"),
+    # For finding pending jobs whose version no worker can run, and for claiming the others behind them.
+    Index(
+        job.name,
+        "version",
+        "job, fingerprint, queue, wait_key, priority, run_at, id",
+        where=BY_VERSION,
+        postgresql=f"job, fingerprint, {VERSION_QUEUE}, wait_key, priority, run_at, id",
+        mysql="pending_version, queue, wait_key, priority, run_at",
+    ),
     # For finding expired leases, and pending jobs without attempts left.
     Index(job.name, "expired", "lease_expires_at", where="state = 'running'", mysql="state, lease_expires_at"),
     Index(
@@ -421,6 +428,7 @@ INDEXES = (
     Index(batch_job.name, "job_id", "job_id"),
     Index(debounce.name, "key_hash", "key_hash"),
     Index(debounce.name, "check_at", "check_at"),
+    Index(debounce.name, "status", "status, job_id"),
     Index(history.name, "at", "at"),
     Index(schedule.name, "name", "name"),
     Index(schedule.name, "due", "next_at, id"),

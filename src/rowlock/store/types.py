@@ -145,6 +145,23 @@ class Source:
     """On SQLite, a claim makes the lease at least this much longer than the row's timeout. None turns that off."""
     given_leases: tuple[str, ...] = ()
     """The names of the jobs whose lease is never extended in this way."""
+    by_version: bool = False
+    """Whether to read each version's jobs separately, because the queue has a backlog of unknown jobs."""
+
+
+@dataclass
+class Backlogs:
+    """The last check for backlogs of unknown jobs in one database. See `jobs/backlog.py`."""
+
+    read_at: datetime | None = None
+    versions: Mapping[JobVersion, int] = field(default_factory=dict[JobVersion, int])
+    """The versions that had pending jobs, each with the id of one."""
+    is_behind: dict[tuple[str, str], bool] = field(default_factory=dict[tuple[str, str], bool])
+    """Whether claims have to get past a backlog, by queue and id of their version set."""
+
+    def reset(self, versions: Mapping[JobVersion, int], read_at: datetime) -> None:
+        """Begin a new check."""
+        self.versions, self.is_behind, self.read_at = versions, {}, read_at
 
 
 class Claimed(NamedTuple):

@@ -13,6 +13,7 @@ from rowlock.errors import EnqueueBusy
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
 from rowlock.store.db import SqlContext, database_now
+from rowlock.store.types import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 
@@ -24,7 +25,10 @@ UNUSED_POLL_FACTOR = 4
 
 
 class Debouncer(Service):
-    """A service that polls every `job.poll_ms`, and when the next debounced job is due."""
+    """A service that polls every `job.poll_ms`, and when the next debounced job is due.
+
+    A job can end in many ways, so each poll also checks a page of the successors, in turn.
+    """
 
     max_idle_pause_s = 10.0  # keep this short, because it delays debounced jobs
 
@@ -34,25 +38,46 @@ class Debouncer(Service):
         self._is_used = False
         self._skipped = 0
         """The number of locked rows in the earlier pages of this pass."""
+        self._after_job = 0
+        """The job whose successor was checked last. It is 0 between passes."""
+        self._settled: set[int] = set()
+        self._has_many_successors = False
+
+    def settled(self, record: Claimed) -> None:
+        """Check this job's successor at the next poll, instead of when its turn comes."""
+        if self._has_many_successors and record.key is not None:
+            self._settled.add(record.id)
 
     async def work(self) -> float:
         """Handle one page of calls. Return the seconds until the next poll, 0 if more may remain."""
         began = monotonic()
-        due, waits = await self.query(self.db.aread(_poll, self._skipped))
-        self._is_used |= bool(due or waits)
-        if due:
-            merged = await self._merge({row.key_hash for row in due}, promote=False)
-            if len(due) == sql.PAGE:
-                self._skipped += sum(row.id not in merged for row in due)
-                return 0.0
+        due, waits, successors = await self.query(self.db.aread(_poll, self._skipped, self._after_job))
+        self._is_used |= bool(due or waits or successors)
+        freed = {row.key_hash for row in successors if not row.waits}
+        keys = freed | {row.key_hash for row in due} | await self._keys_of_settled()
+        merged = await self._merge(keys, promote=False) if keys else set[int]()
+        is_full = len(successors) == sql.SUCCESSORS_PAGE
+        self._has_many_successors = is_full or self._after_job != 0
+        job_ids = (row.job_id for row in successors if isinstance(row.job_id, int))  # SQLite can store any type
+        self._after_job = max(job_ids, default=0) if is_full else 0
+        if len(due) == sql.PAGE:
+            self._skipped += sum(row.id not in merged for row in due)
+            return 0.0
+        if is_full and any(row.id in merged and not row.waits for row in successors):  # more jobs may have ended
+            return 0.0
         self._skipped = 0
         poll_s = self._context.app.settings.job.poll_ms / 1000 * (1 if self._is_used else UNUSED_POLL_FACTOR)
         return min(MAX_POLL_S, poll_s, *(max(MIN_WAIT_S, wait - (monotonic() - began)) for wait in waits))
 
     async def catch_up(self) -> None:
         """Handle all calls that are due."""
-        while await self.work() == 0:
+        self._after_job = 0
+        while await self.work() == 0 or self._after_job:
             pass
+
+    async def _keys_of_settled(self) -> set[str]:
+        ids, self._settled = self._settled, set()
+        return await self.query(self.db.aread(sql.keys_after, ids)) if ids else set()
 
     async def _merge(self, key_hashes: Collection[str], *, promote: bool) -> set[int]:
         """Merge these keys, and return the ids of the rows that were handled."""
@@ -70,13 +95,15 @@ class Debouncer(Service):
         return merged
 
 
-def _poll(conn: Connection, db: SqlContext, offset: int) -> tuple[list[Any], list[float]]:
-    """Read one page. Return the due rows, and the seconds until each remaining row is due."""
-    if not (rows := sql.next_rows(conn, db, offset)):
-        return [], []
+def _poll(conn: Connection, db: SqlContext, offset: int, after_job: int) -> tuple[list[Any], list[float], list[Any]]:
+    """Read one page. Return the due rows, the seconds until each remaining row is due, and the successors."""
+    rows = sql.next_rows(conn, db, offset, after_job)
+    successors = [row for row in rows if row.check_at is None]
+    if not (timed := [row for row in rows if row.check_at is not None]):
+        return [], [], successors
     now = database_now(conn, db)
-    waits = [(row.check_at - now).total_seconds() for row in rows if row.check_at > now]
-    return [row for row in rows if row.check_at <= now], waits
+    waits = [(row.check_at - now).total_seconds() for row in timed if row.check_at > now]
+    return [row for row in timed if row.check_at <= now], waits, successors
 
 
 def _merge(conn: Connection, db: SqlContext, key_hashes: Collection[str], *, promote: bool) -> Merge | None:

@@ -35,7 +35,9 @@ class DebounceFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
-        return [Debouncer(context)]
+        debouncer = Debouncer(context)
+        context.hooks.after_settlement.append(debouncer.settled)
+        return [debouncer]
 
     @override
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:

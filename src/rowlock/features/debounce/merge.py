@@ -123,7 +123,7 @@ class Merge:
         elif active is None:
             self._enqueue(burst)
         else:
-            self._keep(burst, Status.SUCCESSOR, active.id, self._now)
+            self._keep(burst, Status.SUCCESSOR, active.id, None)
 
     def _enqueue(self, burst: _Burst) -> None:
         conn, db, call = self._conn, self._db, burst.call
@@ -155,7 +155,7 @@ class Merge:
             self._keep(burst, Status.APPLIED, job_id, due_at)
         sql.update_job(self._conn, job_id, values)
 
-    def _keep(self, burst: _Burst, status: Status, job_id: int, check_at: datetime) -> None:
+    def _keep(self, burst: _Burst, status: Status, job_id: int, check_at: datetime | None) -> None:
         sql.update_row(self._conn, burst.last.id, status, job_id, burst.first_at, check_at)
         self.merged.add(burst.last.id)
         self._discard(row for row in burst.rows if row is not burst.last)

@@ -31,8 +31,10 @@ Such a job always has a row in `rowlock_debounce`.
 HELD_AGAIN = "debounce_again"
 """Like `HELD`, for a job that claims could see before it was postponed."""
 
-_NO_PREDECESSOR = f"""(d.status <> '{Status.SUCCESSOR}'
-    OR coalesce((SELECT t.state FROM rowlock_job t WHERE t.id = d.job_id), '') NOT IN ('pending', 'running'))"""
+SUCCESSORS_PAGE = 50
+"""How many successors one poll checks."""
+
+_HAS_PREDECESSOR = "coalesce((SELECT t.state FROM rowlock_job t WHERE t.id = d.job_id), '') IN ('pending', 'running')"
 
 
 def key_hash(key: str) -> str:
@@ -83,19 +85,37 @@ VALUES (:key_hash, :job_names, :status, :token, :request, :job_id, :now, :now)""
     conn.execute(text(statement), rows)
 
 
-def next_rows(conn: Connection, db: SqlContext, offset: int) -> list[Any]:
-    """Return a page of the rows to check next, without the successors of active jobs."""
+def next_rows(conn: Connection, db: SqlContext, offset: int, after_job: int = 0) -> list[Any]:
+    """Return the page of rows to check next, and the page of successors after those of the job `after_job`.
+
+    A successor has no `check_at`. It has `waits` while its job is active.
+    """
     statement = f"""
-SELECT d.id, d.key_hash, d.check_at FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_check_at")}
- WHERE {_NO_PREDECESSOR} ORDER BY d.check_at LIMIT {PAGE} OFFSET {offset}"""
-    return fetch(conn, text(statement).columns(check_at=Instant))
+SELECT * FROM (
+  SELECT d.id, d.key_hash, d.job_id, d.check_at, 1 = 0 AS waits
+    FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_check_at")}
+   WHERE d.check_at IS NOT NULL ORDER BY d.check_at LIMIT {PAGE} OFFSET {offset}) timed
+UNION ALL
+SELECT * FROM (
+  SELECT d.id, d.key_hash, d.job_id, d.check_at, {_HAS_PREDECESSOR} AS waits
+    FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_status")}
+   WHERE d.status = '{Status.SUCCESSOR}' AND d.job_id > :after_job
+   ORDER BY d.job_id LIMIT {SUCCESSORS_PAGE}) successor"""
+    return fetch(conn, text(statement).columns(check_at=Instant), {"after_job": after_job})
+
+
+def keys_after(conn: Connection, db: SqlContext, job_ids: Collection[int]) -> set[str]:
+    """Return the key hashes of these jobs' successors."""
+    c = schema.debounce.c
+    successors = select(c.key_hash).where(c.status == Status.SUCCESSOR.value)
+    return {row.key_hash for part in _chunks(job_ids) for row in fetch(conn, successors.where(c.job_id.in_(part)))}
 
 
 def count_calls(conn: Connection, db: SqlContext) -> int:
     """Count the rows that a worker has to handle now, or when a running job ends."""
     statement = f"""
 SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.job_id
- WHERE d.check_at <= {db.dialect.scan_now(db)}
+ WHERE (d.check_at IS NULL OR d.check_at <= {db.dialect.scan_now(db)})
    AND NOT (d.status = '{Status.SUCCESSOR}' AND coalesce(t.state, '') = 'pending'
             AND t.run_at > {db.dialect.scan_now(db)})"""
     return conn.execute(text(statement), db.now_params()).scalar_one()
@@ -132,7 +152,9 @@ def calls_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int
     return {row.id: call for row, call in _CALLS.read(db, rows)}
 
 
-def update_row(conn: Connection, id: int, status: Status, job_id: int, first_at: datetime, check_at: datetime) -> None:
+def update_row(
+    conn: Connection, id: int, status: Status, job_id: int, first_at: datetime, check_at: datetime | None
+) -> None:
     """Mark a locked call as merged. `first_at` is the time of the first call that it replaces."""
     values = {"status": status.value, "job_id": job_id, "created_at": first_at, "check_at": check_at}
     conn.execute(schema.debounce.update().where(schema.debounce.c.id == id), values)

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime, timedelta
+from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import select, text
@@ -16,6 +17,7 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
 from rowlock.store.types import LIMITED
 
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
 MAX_FOUND = 5
 """The maximum number of locks or versions that are returned."""
+MAX_RANGES = 50
+"""The maximum number of queues, wait lists and priorities in which a version's jobs are counted."""
 
 
 class HeldLock(NamedTuple):
@@ -116,10 +120,10 @@ def unknown_due(conn: Connection, db: SqlContext, now: datetime, since: datetime
     for version, sample_id in db.dialect.pending_versions(conn).items():
         if version in announced or len(found) == MAX_FOUND:
             continue
-        jobs, values = db.dialect.jobs_of_version(version, sample_id)
-        due, values = f"{jobs} AND run_at <= :now ORDER BY run_at", values | {"now": db.dialect.to_db(now)}
-        for row in fetch(conn, text(f"SELECT id, queue, run_at {due} LIMIT 1"), values):
-            count = conn.scalar(text(f"SELECT count(*) FROM (SELECT 1 {due} LIMIT {MAX_COUNTED}) AS due"), values)
+        if ranges := list(islice(due_ranges(conn, db, version, sample_id, now), MAX_RANGES)):
+            row, count = min((each.first for each in ranges), key=lambda row: str(row.run_at)), 0
+            for each in ranges:
+                count += each.count(conn, MAX_COUNTED - count)
             run_at = db.dialect.from_db(row.run_at)
             found.append(UnknownVersion(row.id, version.job, row.queue, run_at, count, version.job in names))
     return found

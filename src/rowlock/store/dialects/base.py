@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime
+from itertools import product, takewhile
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy import ColumnElement, Executable, literal, text
@@ -35,6 +36,7 @@ from rowlock.store.types import (
     Records,
     Signals,
     Source,
+    claim_order,
     one_of,
 )
 
@@ -61,6 +63,10 @@ class Dialect(ABC):
     time_columns: ClassVar[TimeColumns] = TimeColumns()  # SQL for timestamp columns in users' tables
     due_hint: ClassVar[str] = ""
     """The index hint for queries on pending jobs. It follows the table name."""
+    version_hint: ClassVar[str] = ""
+    """The index hint of `jobs_of_version`."""
+    version_queue: ClassVar[str] = "queue"
+    """SQL for the queue, in a query on `jobs_of_version`."""
     index_hints: ClassVar[IndexHints] = IndexHints()
     row_locks: ClassVar[bool] = True
     """Whether the database has row locks and SKIP LOCKED."""
@@ -252,10 +258,32 @@ class Dialect(ABC):
         """Return FROM and WHERE for the pending jobs of an entry of `pending_versions`, and the parameters."""
         # Compare with the sample row. On SQLite, a name with invalid UTF-8 doesn't round-trip through Python.
         return (
-            f"FROM rowlock_job WHERE {claim_queries.BY_VERSION}"
+            f"FROM rowlock_job t {self.version_hint} WHERE {claim_queries.BY_VERSION}"
             " AND job = (SELECT job FROM rowlock_job WHERE id = :sample_id)"
             " AND fingerprint = (SELECT fingerprint FROM rowlock_job WHERE id = :sample_id)"
         ), {"sample_id": sample_id}
+
+    def read_by_version(
+        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: Admit
+    ) -> tuple[list[Candidate], list[Candidate]]:
+        """Return the first due jobs of each wait key in `limits`, and the first future ones before them.
+
+        This reads no job of a version that `source` lacks, and takes no lock.
+        """
+        due, future = {key: list[Candidate]() for key in limits}, list[Candidate]()
+        known = [each for each in self.pending_versions(conn).items() if each[0] in source.versions.lease_ms]
+        for (version, sample_id), (key, left) in product(known, limits.items()):
+            jobs, values = self.jobs_of_version(version, sample_id)
+            statement = claim_queries.candidates_of_version(jobs, self.version_queue, self.scan_now(db), suspects)
+            params = values | claim_queries.parameters(db, source, [key])
+            params |= {"after": claim_queries.BEFORE_ALL + 1, "limit": left}
+            while page := fetch(conn, statement, params):
+                due[key] += (first := list(takewhile(lambda row: row.is_due, page)))
+                if len(first) == len(page):
+                    break
+                future.append(page[len(first)])  # due jobs can only follow with a later priority
+                params |= {"after": future[-1].priority, "limit": params["limit"] - len(first)}
+        return [row for key, rows in due.items() for row in sorted(rows, key=claim_order)[: limits[key]]], future
 
     def insert_new(self, conn: Connection, statement: str, params: Mapping[str, Any]) -> bool:
         """Insert one row. On a duplicate key, return False without aborting the transaction."""

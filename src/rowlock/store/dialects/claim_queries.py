@@ -138,6 +138,17 @@ def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect
     )
 
 
+@lru_cache(maxsize=32)
+def candidates_of_version(jobs: str, queue: str, now: str, suspects: Admit) -> TextClause:
+    """Like `candidates`, for one wait key, and the `jobs` of one version with a priority greater than `after`."""
+    return text(f"""
+SELECT t.priority, t.run_at, t.id, t.job, t.fingerprint, t.wait_key, t.lock_name, t.limit_name,
+       {SUSPICION} AS suspect, t.run_at <= {now} AS is_due
+  {jobs} AND {queue} = :queue AND t.wait_key = :key0 AND t.priority > :after
+   AND {runnable_or_future(now, suspects=suspects)} AND {NOT_PAUSED}
+ ORDER BY t.priority, t.run_at, t.id LIMIT :limit""")
+
+
 CAN_EXPIRE = "state = 'pending' AND expires_at IS NOT NULL"
 """The condition of the partial index `rowlock_job_expiry`."""
 
@@ -148,14 +159,25 @@ Its second term is always true. Claims omit that term, so a planner with stale s
 them.
 """
 
-PENDING_VERSIONS = text(f"""
-WITH RECURSIVE version(id, job, fingerprint) AS (
-  SELECT id, job, fingerprint FROM rowlock_job
-   WHERE id = (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job >= '' ORDER BY job, fingerprint LIMIT 1)
+VERSION_QUEUE = "(queue || '')"
+"""The queue in PostgreSQL's `rowlock_job_version`. It keeps the planner from choosing `rowlock_job_due` instead."""
+
+VERSIONS = f"""sample(id) AS (
+  SELECT (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job >= '' ORDER BY job, fingerprint LIMIT 1)
   UNION ALL
-  SELECT t.id, t.job, t.fingerprint FROM version v JOIN rowlock_job t ON t.id = coalesce(
-    (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job = v.job AND fingerprint > v.fingerprint
-      ORDER BY fingerprint LIMIT 1),
-    (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job > v.job ORDER BY job, fingerprint LIMIT 1)))
-SELECT id, job, fingerprint FROM version""")
-"""Find one pending job of each version, with a loose index scan."""
+  SELECT (SELECT coalesce(
+            (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job = v.job AND fingerprint > v.fingerprint
+              ORDER BY fingerprint LIMIT 1),
+            (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job > v.job ORDER BY job, fingerprint LIMIT 1))
+            FROM rowlock_job v WHERE v.id = s.id)
+    FROM sample s WHERE s.id IS NOT NULL),
+version AS (
+  SELECT s.id, (SELECT job FROM rowlock_job WHERE id = s.id) AS job,
+         (SELECT fingerprint FROM rowlock_job WHERE id = s.id) AS fingerprint
+    FROM sample s WHERE s.id IS NOT NULL)"""
+"""Recursive CTEs that find one pending job of each version, with a loose index scan.
+
+They have no join, because a planner that expects a small table would hash all of it.
+"""
+
+PENDING_VERSIONS = text(f"WITH RECURSIVE {VERSIONS}\nSELECT id, job, fingerprint FROM version")

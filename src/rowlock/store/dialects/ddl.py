@@ -17,6 +17,7 @@ class Index:
 
     MySQL and MariaDB have no partial indexes, so `mysql` gives the columns to index there. They skip a partial index
     that has no `mysql`. The other databases skip an index that has no `columns`.
+    `postgresql` replaces `columns` there.
     """
 
     table: str
@@ -24,6 +25,7 @@ class Index:
     columns: str = ""
     where: str = ""
     mysql: str = ""
+    postgresql: str = ""
     unique: bool = False
 
     @property
@@ -117,6 +119,9 @@ class PostgreSQLDdl(Ddl):
 
     def _string(self, kind: Any) -> str:
         return "text" if isinstance(kind, Text) else 'text COLLATE "C"'
+
+    def shape(self, index: Index) -> tuple[str, str]:
+        return index.postgresql or index.columns, index.where
 
 
 class MySQLDdl(Ddl):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
+from rowlock.store.db import database_now
 from rowlock.store.dialects import claim_queries as sql
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.settle import success_update
-from rowlock.store.jobs.version_sets import ensure_stored
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimResult, Peek, Source, claim_order
 
 if TYPE_CHECKING:
@@ -24,11 +26,20 @@ def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
     """Return whether there is something for this source to claim. Takes no lock."""
     if not source.versions:
         return Peek(due=False, wait=None)
-    ensure_stored(conn, db, source.versions)
+    source = prepared(conn, db, source)
+    if source.by_version:
+        return _peek_by_version(conn, db, source)
     levels = list(db.dialect.levels(conn, db, source, (READY, LIMITED), sql.BEFORE_ALL))
     due = {level.wait_key for level in levels if level.wait <= 0}
     wait = min((level.wait for level in levels if level.wait > 0), default=None)
     return Peek(due=bool(due), wait=wait, limited=LIMITED in due)
+
+
+def _peek_by_version(conn: Connection, db: SqlContext, source: Source) -> Peek:
+    due, future = db.dialect.read_by_version(conn, db, source, {READY: 1, LIMITED: 1}, Admit.ALL)
+    next_at = min(filter(None, (db.dialect.from_db(each.run_at) for each in future)), default=None)
+    wait = None if due or next_at is None else (next_at - database_now(conn, db)).total_seconds()
+    return Peek(due=bool(due), wait=wait, limited=any(each.wait_key == LIMITED for each in due))
 
 
 def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: Admit = Admit.ALL) -> list[Claimed]:
@@ -49,7 +60,7 @@ def settle_and_claim(
 
     The claim runs first, so a slow claim doesn't lock the rows of `successes`. Another connection can settle them.
     """
-    ensure_stored(conn, db, source.versions)
+    source = prepared(conn, db, source)
     update = success_update(db, successes) if successes else None
     if db.dialect.claims_in_one_statement:
         return db.dialect.claim(conn, db, source, limit, suspects, update)
@@ -83,6 +94,12 @@ def read_front(
     conn: Connection, db: SqlContext, source: Source, limits: Mapping[str, int], *, suspects: Admit
 ) -> list[Candidate]:
     """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
+    if source.by_version:
+        mixed = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
+        due, _ = db.dialect.read_by_version(conn, db, source, mixed, suspects)
+        if parked := {key: limit for key, limit in limits.items() if key not in mixed}:  # a wait list has one version
+            due += read_front(conn, db, replace(source, by_version=False), parked, suspects=suspects)
+        return sorted(due, key=claim_order)
     statement = sql.candidates(len(limits), db.dialect.due_hint, db.dialect.scan_now(db), suspects=suspects)
     params = sql.parameters(db, source, limits) | {f"limit{n}": limit for n, limit in enumerate(limits.values())}
     by_key: dict[str, list[Candidate]] = {}

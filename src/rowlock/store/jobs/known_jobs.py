@@ -22,6 +22,7 @@ from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.backlog import DueRange, due_ranges
 from rowlock.store.types import ByVersion, JobVersion, Rescued
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
@@ -59,7 +60,11 @@ def block_unknown(
     for version, sample_id in found.items():
         if version not in announced:
             category = ErrorCategory.SCHEMA_MISMATCH if version.job in names else ErrorCategory.UNKNOWN_JOB
-            blocked += _block(conn, db, version, sample_id, since, category, limit)
+            left = limit
+            for due in due_ranges(conn, db, version, sample_id, since):
+                blocked += (more := _block(conn, db, version, due, category, left))
+                if not (left := left - len(more)):
+                    break
     return blocked
 
 
@@ -106,7 +111,7 @@ def left_behind(
     for version, sample_id in found.items():
         if version in waiting:
             jobs, values = db.dialect.jobs_of_version(version, sample_id)
-            some = f"SELECT 1 {jobs} ORDER BY run_at LIMIT {MAX_COUNTED}"
+            some = f"SELECT 1 {jobs} ORDER BY {db.dialect.version_queue} LIMIT {MAX_COUNTED}"
             counts[version.job] += fetch(conn, text(f"SELECT count(*) AS n FROM ({some}) AS counted"), values)[0].n
     return {job: _sentence(job, count, own=job in own) for job, count in counts.items()}
 
@@ -154,18 +159,11 @@ def announced_since(conn: Connection, since: datetime, *, inclusive: bool) -> Co
 
 
 def _block(
-    conn: Connection,
-    db: SqlContext,
-    version: JobVersion,
-    sample_id: int,
-    due: datetime,
-    category: ErrorCategory,
-    limit: int,
+    conn: Connection, db: SqlContext, version: JobVersion, due: DueRange, category: ErrorCategory, limit: int
 ) -> list[Rescued]:
-    jobs, values = db.dialect.jobs_of_version(version, sample_id)
-    oldest = f"SELECT id, queue, attempt {jobs} AND run_at <= :due ORDER BY run_at LIMIT {limit}"
     with db.transaction(conn):
-        rows = fetch(conn, text(f"{oldest} {db.dialect.skip_locked()}"), values | {"due": db.dialect.to_db(due)})
+        oldest = f"SELECT id, queue, attempt {due.sql} LIMIT {limit} {db.dialect.skip_locked()}"
+        rows = fetch(conn, text(oldest), due.values)
         if not rows:
             return []
         conn.execute(

@@ -19,9 +19,9 @@ from rowlock.model.suspects import Admit
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.claim import read_front
-from rowlock.store.jobs.version_sets import ensure_stored
 from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, claim_order
 
@@ -60,7 +60,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
     """Among the next `limit` jobs that can start, claim those with a lock or a limit."""
     if not source.versions or monotonic() < db.skip_limit_lock_until:
         return []
-    ensure_stored(conn, db, source.versions)
+    source = prepared(conn, db, source)
     try:
         with db.limit_lock(conn):
             return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)

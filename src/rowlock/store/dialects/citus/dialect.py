@@ -54,7 +54,7 @@ class Citus(PostgreSQL):
         suspects: Admit,
         also: FencedUpdate | None,
     ) -> ClaimResult:
-        lock = postgresql.claim(self.now(db), suspects, sql.read_locked)
+        lock = postgresql.claim(self.now(db), suspects, sql.read_locked, by_version=source.by_version)
         with db.transaction(conn):
             claimed = self._lock_and_start(conn, db, source, lock, {"limit": limit})
             return ClaimResult(claimed, self.fenced_update(conn, db, *also) if also else set())

@@ -11,7 +11,15 @@ import sqlalchemy as sa
 from sqlalchemy import text
 
 from rowlock.model.suspects import Admit
-from rowlock.store.dialects.claim_queries import LEASE_MS, NOT_PAUSED, pending, runnable
+from rowlock.store.dialects.claim_queries import (
+    BY_VERSION,
+    LEASE_MS,
+    NOT_PAUSED,
+    VERSION_QUEUE,
+    VERSIONS,
+    pending,
+    runnable,
+)
 from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, Records, Row
 
 _TYPES = {"instant": "timestamptz"}
@@ -25,18 +33,23 @@ Ending = Callable[[str, str], str]
 # in that state, it would otherwise scan such an index instead of using the primary key.
 
 
-@lru_cache(maxsize=16)
-def claim(now: str, suspects: Admit, end: Ending | None = None) -> str:
+@lru_cache(maxsize=32)
+def claim(now: str, suspects: Admit, end: Ending | None = None, *, by_version: bool = False) -> str:
     """Claim due jobs in claim order. Of the jobs whose last attempt crashed, take only `suspects`.
 
     The CTE `level` yields the first job of each priority, most urgent first. It is evaluated lazily up to the LIMIT, so
     no other rows are read or locked. An outer ORDER BY would lock rows of every priority.
+
+    With `by_version`, that is done for each known version that has pending jobs, and the first of all are taken. The
+    others are locked only until the statement ends.
     """
     ready, chosen = pending(f"'{READY}'"), "SELECT id FROM locked"
     if suspects is Admit.ONE:
         chosen = f"{chosen} WHERE suspect = 0 UNION ALL ({chosen} WHERE suspect > 0 LIMIT 1)"
-    return f"""
-WITH RECURSIVE level AS (
+    if by_version:
+        ready = f"""{BY_VERSION} AND t.job = known.job AND t.fingerprint = known.fingerprint
+      AND {VERSION_QUEUE} = :queue AND t.wait_key = '{READY}'"""
+    level = f"""level AS (
   (SELECT t.priority, t.run_at FROM rowlock_job t
     WHERE {ready}
       AND {NOT_PAUSED}
@@ -45,14 +58,25 @@ WITH RECURSIVE level AS (
   SELECT following.* FROM level l CROSS JOIN LATERAL (
      SELECT t.priority, t.run_at FROM rowlock_job t
       WHERE {ready} AND t.priority > l.priority
-      ORDER BY t.priority, t.run_at, t.id LIMIT 1) following),
-locked AS MATERIALIZED (
+      ORDER BY t.priority, t.run_at, t.id LIMIT 1) following)"""
+    lock = f"""
   SELECT due.* FROM level l CROSS JOIN LATERAL (
-     SELECT t.id, {SUSPICION} AS suspect FROM rowlock_job t
+     SELECT t.id, {SUSPICION} AS suspect{", t.priority, t.run_at" if by_version else ""} FROM rowlock_job t
       WHERE {ready} AND t.priority = l.priority
         AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(now, suspects=suspects)}
       ORDER BY t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED) due
-   LIMIT :limit)
+   LIMIT :limit"""
+    if by_version:
+        level, lock = (
+            VERSIONS,
+            f"""
+  SELECT first.* FROM (SELECT t.job, t.fingerprint FROM version t WHERE {LEASE_MS} IS NOT NULL OFFSET 0) known
+   CROSS JOIN LATERAL (WITH RECURSIVE {level}{lock}) first
+   ORDER BY first.priority, first.run_at, first.id LIMIT :limit""",
+        )
+    return f"""
+WITH RECURSIVE {level},
+locked AS MATERIALIZED ({lock})
 {(end or _start)(chosen, now)}"""
 
 

@@ -42,6 +42,7 @@ class SQLite(Dialect):
     name: ClassVar[str] = "sqlite"
     label: ClassVar[str] = "SQLite"
     max_batch: ClassVar[int] = 500
+    version_hint: ClassVar[str] = "INDEXED BY rowlock_job_version"
     one_writer: ClassVar[bool] = True
     begin: ClassVar[str] = "BEGIN IMMEDIATE"
     time_columns: ClassVar[TimeColumns] = SQLiteTimeColumns()

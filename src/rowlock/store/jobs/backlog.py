@@ -1,0 +1,95 @@
+"""Detect a backlog of due jobs that a worker can't run, such as those of the next release during a deploy.
+
+A claim normally reads its queue in claim order, and would step over each of these jobs every time. Behind a backlog it
+reads the index `rowlock_job_version` instead, one range for each version that it can run. That is a little slower.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.version_sets import CHECK_EVERY, ensure_stored
+from rowlock.store.types import JobVersion, Source
+
+if TYPE_CHECKING:
+    from rowlock.store.db import SqlContext
+
+MIN_BACKLOG = 200
+"""The number of due jobs of unknown versions from which a queue's claims read by version."""
+
+
+def prepared(conn: Connection, db: SqlContext, source: Source) -> Source:
+    """Return the source to poll or claim with. This sends statements only once in `CHECK_EVERY`."""
+    ensure_stored(conn, db, source.versions)
+    seen, host_now = db.backlogs, db.clock.host_now()
+    if seen.read_at is None or abs(host_now - seen.read_at) >= CHECK_EVERY:
+        seen.reset(db.dialect.pending_versions(conn), host_now)
+    key = source.queue, source.versions.id
+    if (is_behind := seen.is_behind.get(key)) is None:
+        is_behind = seen.is_behind[key] = _is_behind_backlog(conn, db, source)
+    return replace(source, by_version=True) if is_behind else source
+
+
+def _is_behind_backlog(conn: Connection, db: SqlContext, source: Source) -> bool:
+    unknown = [each for each in db.backlogs.versions.items() if each[0] not in source.versions.lease_ms]
+    if not unknown:
+        return False
+    now, count = database_now(conn, db), 0
+    for version, sample_id in unknown:
+        for each in due_ranges(conn, db, version, sample_id, now, source.queue):
+            if (count := count + each.count(conn, MIN_BACKLOG)) >= MIN_BACKLOG:
+                return True
+    return False
+
+
+class DueRange(NamedTuple):
+    """The due jobs of one version with the same queue, wait key and priority."""
+
+    first: Any
+    """The `id`, `queue` and `run_at` of the oldest one."""
+    sql: str
+    """FROM, WHERE and an ORDER BY that puts the oldest first."""
+    values: dict[str, Any]
+
+    def count(self, conn: Connection, limit: int) -> int:
+        """Count the jobs, up to `limit`."""
+        return fetch(conn, text(f"SELECT count(*) AS n FROM (SELECT 1 {self.sql} LIMIT {limit}) due"), self.values)[0].n
+
+
+def due_ranges(
+    conn: Connection, db: SqlContext, version: JobVersion, sample_id: int, until: datetime, queue: str | None = None
+) -> Iterator[DueRange]:
+    """Yield the pending jobs of a version that are due by `until`, in one queue or all. Later jobs aren't read."""
+    dialect = db.dialect
+    jobs, values = dialect.jobs_of_version(version, sample_id)
+    values |= {"until": dialect.to_db(until)}
+    columns = (dialect.version_queue, "wait_key", "priority")
+
+    def compared(column: str, operator: str) -> str:
+        # Compare with the previous row itself. On SQLite, invalid UTF-8 doesn't round-trip through Python.
+        return f"AND {column} {operator} (SELECT {column} FROM rowlock_job WHERE id = :previous)"
+
+    def order_from(n: int) -> str:
+        return f"ORDER BY {', '.join((*columns[n:], 'run_at'))}"
+
+    # A loose index scan: try the next priority, then the next wait key, then the next queue.
+    same = [compared(column, "=") for column in columns]
+    following = [" ".join([*same[:n], compared(column, ">"), order_from(n)]) for n, column in enumerate(columns)]
+    steps = [order_from(0)]
+    if queue is not None:
+        steps, values = [f"AND {columns[0]} = :queue {order_from(1)}"], values | {"queue": queue}
+        del following[0]
+    while steps:
+        select = f"SELECT id, queue, run_at, run_at <= :until AS is_due {jobs} {steps.pop()} LIMIT 1"
+        for first in fetch(conn, text(select), values):
+            steps, values = list(following), values | {"previous": first.id}
+            if first.is_due:
+                yield DueRange(first, f"{jobs} {' '.join(same)} AND run_at <= :until ORDER BY run_at", values)
