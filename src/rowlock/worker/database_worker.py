@@ -11,7 +11,7 @@ from rowlock.store.jobs.leases import JobLeases
 from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots
+from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.consumer import Consumer
 from rowlock.worker.feature import ServiceContext, features_of
 from rowlock.worker.job_hooks import JobHooks
@@ -70,6 +70,7 @@ class DatabaseWorker:
             writes_wait=self._handling.writes_wait, on_recovery=lambda: resources.threads.call(self.wake)
         )
         self.producers: list[Producer] = []
+        self._job_claimers: dict[Producer, JobClaimer] = {}
         self.renewal_services: list[RenewalService] = []
         """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
@@ -136,13 +137,21 @@ class DatabaseWorker:
                 queue=queue,
                 size=queues[queue],
                 hooks=hooks,
-                writer=writer,
                 processes=self._group.processes,
                 pool=self._group.pools.get(queue),
             )
             claiming = health(f"claim:{queue}")
             claimer = JobClaimer(slots, claiming, source, settler)
-            self.producers.append(Producer(slots, claimer, claiming, poll_s=self._group.idle_poll_s(db)))
+            producer = Producer(
+                slots,
+                claimer if writer is None else WriterClaimer(slots, claimer, writer),
+                claiming,
+                poll_s=self._group.idle_poll_s(db),
+            )
+            if writer is not None:
+                writer.on_free(producer.call)
+            self.producers.append(producer)
+            self._job_claimers[producer] = claimer
         self.renewal_services.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
         self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
         self._pollers += [
@@ -272,10 +281,9 @@ class DatabaseWorker:
 
     def _freed(self) -> None:
         """Trigger a claim in every queue, because a lock or a limit was freed."""
-        for producer in self.producers:
-            if isinstance(producer.claimer, JobClaimer):
-                producer.claimer.expect_limited()
-                producer.call()
+        for producer, claimer in self._job_claimers.items():
+            claimer.expect_limited()
+            producer.call()
 
     def _health(self, service: str) -> ServiceHealth:
         return ServiceHealth(self.outage, self._beat(service))

@@ -15,6 +15,7 @@ from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.background_service import NoProgress
+from rowlock.worker.claim.transaction_slots import WriterClaimer
 from rowlock.worker.connection_budget import needs_of
 from rowlock.worker.consumer import Consumer, consumers_of
 from rowlock.worker.database_worker import DatabaseWorker
@@ -368,6 +369,6 @@ class Worker:
                     claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)
                 await asyncio.wait_for(db_worker.flush(), DRAIN_FLUSH_S)
-                if slots.writer is not None:
-                    slots.writer.skip_gap()
+                if isinstance(producer.claimer, WriterClaimer):
+                    producer.claimer.writer.skip_gap()
         return claimed

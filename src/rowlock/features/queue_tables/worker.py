@@ -20,7 +20,7 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.worker.background_service import Service
 from rowlock.worker.claim.producer import Claimer, LeaseClaimer, Producer
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.claim.transaction_slots import PooledTransactions
+from rowlock.worker.claim.transaction_slots import PooledTransactions, WriterClaimer
 from rowlock.worker.lease_renewer import RenewedLeases
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.settler import Settler
@@ -81,6 +81,8 @@ class SubscriptionWorker:
             poll_s=rows.timing.poll_ms / 1000,
             excludes=bool(queue.mutex_keys),
         )
+        if isinstance(claimer, WriterClaimer):
+            claimer.writer.on_free(self.producer.call)
         self.slots.settler.on_written(self.producer.on_capacity)
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
@@ -93,14 +95,13 @@ class SubscriptionWorker:
         settler = Settler(db, self._health(f"settler:{name}"), source)
         transactions = PooledTransactions(self._handling, source)
         writer = self._handling.alone(source, None) if self._rows.subscription.transactional else None
-        slots = Slots(
-            self._resources, self._rows, self.held, settler, transactions, queue=name, size=size, writer=writer
-        )
+        slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
+        leases = LeaseClaimer(slots, self._claiming, source, self._skip)
 
         async def fail_exhausted(limit: int) -> list[Rescued]:
             return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
 
-        return slots, LeaseClaimer(slots, self._claiming, source, self._skip), fail_exhausted
+        return slots, leases if writer is None else WriterClaimer(slots, leases, writer), fail_exhausted
 
     def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""

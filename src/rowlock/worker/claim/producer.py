@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.protocols import PooledSource
     from rowlock.store.types import Peek
     from rowlock.worker.claim.slots import Slots
-    from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.settler import Settler
 
@@ -30,10 +29,13 @@ PEEK_S = 0.25
 class Claimer(Protocol):
     """An object that claims and starts the records of one queue, using either leases or locks."""
 
-    claimed_limited: bool
-    """Whether the last claim included jobs with a lock or a limit."""
     drained: bool
     """Whether the last claim took every due record, so that claiming again would find nothing."""
+
+    @property
+    def claimed_limited(self) -> bool:
+        """Whether the last claim included jobs with a lock or a limit."""
+        ...
 
     def peek(self) -> Coroutine[Any, Any, Peek]:
         """Poll for due records with a single read."""
@@ -68,9 +70,7 @@ class Producer(Service):
         """Whether `call` was invoked since the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
-        slots.on_free_slot(self.on_capacity)
-        if slots.writer is not None:
-            slots.writer.on_free(self.call)
+        slots.on_leave(lambda _: self.on_capacity())
 
     async def work(self) -> float:
         """Claim due records. An idle iteration costs one read."""
@@ -166,37 +166,23 @@ class LeaseClaimer:
 
     async def claim(self, limit: int) -> int:
         """Claim due records for at most `limit` slots."""
-        writer, size = self._slots.writer, self._slots.batch_size or 1
-        if writer is None:
-            return await self._start(self._source, limit * size)
-        if (began := monotonic()) >= writer.goes_first_at and writer.take():
-            started = await self._start(writer.source, size, writer)
-            writer.went_first(monotonic() - began)
-            if started:
-                return started
-        started, began = 0, monotonic()
-        if writer.others is not None and began >= writer.skip_others_until:
-            started = await self._start(writer.others, limit * size)
-            if started:
-                writer.others_started()
-            else:
-                writer.found_no_others(monotonic() - began)
-        if started < limit and writer.take():
-            started += await self._start(writer.source, size, writer)
-        return started
+        await self.prepare()
+        return self._slots.start_claimed(*await self.take(self._source, limit))
 
-    async def _start(self, source: PooledSource, limit: int, writer: WriterSlot | None = None) -> int:
-        sent, skip = monotonic(), self._skip()
+    async def prepare(self) -> None:
+        """Decide what the next claim includes."""
+
+    async def take(self, source: PooledSource, limit: int) -> tuple[list[Claimed], float]:
+        """Claim records for at most `limit` slots, without starting them. Also return when the claim was sent."""
+        sent, skip, slots = monotonic(), self._skip(), self._slots
         records: list[Claimed] = []
-        isolation = self._slots.resources.isolation
+        isolation = slots.resources.isolation
         skip = Skip(skip.ids, skip.mutex_keys, suspects=isolation.reserve(), limited=skip.limited)
         try:
-            records = await self._send(source, limit, skip)
+            records = await self._send(source, limit * (slots.batch_size or 1), skip)
         finally:
-            isolation.assign(skip.suspects, records, self._slots.held)
-            if writer is not None:
-                writer.hold(records[0].token if records else None)
-        return self._slots.start_claimed(records, sent) if records else 0
+            isolation.assign(skip.suspects, records, slots.held)
+        return records, sent
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
         return await self._health.query(self._db.arun_if_due(source.claim, limit, skip))
@@ -224,12 +210,11 @@ class JobClaimer(LeaseClaimer):
         self.limited |= seen.limited
         return seen
 
-    async def claim(self, limit: int) -> int:
-        """Claim due jobs for at most `limit` slots."""
+    async def prepare(self) -> None:
+        """Decide whether the next claim includes jobs with a lock or a limit."""
         if not self.limited and monotonic() >= self._peek_at:
             await self._health.query(self.peek())
         self.claimed_limited, self.limited, self.drained = self.limited, False, False
-        return await super().claim(limit)
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
         if not self.claimed_limited and source is self._jobs:

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.handler import HandlerRegistry
     from rowlock.worker.claim.slot_pool import SlotPool
-    from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.handler_processes.pool import ProcessPool
     from rowlock.worker.resources import WorkerResources
 
@@ -94,7 +93,6 @@ class Slots:
         queue: str,
         size: int,
         hooks: JobHooks | None = None,
-        writer: WriterSlot | None = None,
         processes: ProcessPool | None = None,
         pool: SlotPool | None = None,
     ) -> None:
@@ -115,12 +113,10 @@ class Slots:
         self.open = 0
         """How many records have no outcome yet."""
         self.deadline_timer = DeadlineTimer(resources.loop, self.running)
-        self.writer = writer
-        """On SQLite, the lock that lets one transactional handler run at a time."""
         self.hooks = hooks or JobHooks()
         self._processes = processes
         """Runs handlers with `executor="process"`. With None, they run on threads."""
-        self._on_free_slot: Callable[[], None] = lambda: None
+        self._on_leave: list[Callable[[Attempt], None]] = []
         self._nothing_due_at = float("-inf")
         self._overran = set[object]() if pool is None else pool.overran
         self._short_in_a_row = 0
@@ -132,9 +128,9 @@ class Slots:
         """Put at most this many records into a batch, and never more than the declared size."""
         self.batch_size = min(self.registry.batch_size or 1, records)
 
-    def on_free_slot(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever a slot becomes free."""
-        self._on_free_slot = callback
+    def on_leave(self, callback: Callable[[Attempt], None]) -> None:
+        """Call `callback` whenever an attempt frees its slot."""
+        self._on_leave.append(callback)
 
     def found_nothing_due(self, polled_at: float) -> None:
         """Record the time of an empty poll.
@@ -150,6 +146,8 @@ class Slots:
 
         If starting one fails, requeue the rest and raise `NoProgress`.
         """
+        if not records:
+            return 0
         kind = Attempt if self.batch_size is None else RowAttempt
         attempts = [kind(self, record, sent) for record in records]
         for attempt in attempts:
@@ -336,9 +334,8 @@ class Slots:
         for part in attempt.parts:
             if self.here.get(part.id) is part:
                 del self.here[part.id]
-            if self.writer is not None and self.writer.token == part.token:
-                self.writer.leave(self.resources.loop)
-        self._on_free_slot()
+        for callback in self._on_leave:
+            callback(attempt)
         if self.pool is not None:
             self.pool.wake_next()
         if self._changed is not None:

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.handler_pool import Handlers
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
     from rowlock.store.sessions.protocols import PooledSource
+    from rowlock.store.types import Claimed, Peek
     from rowlock.worker.attempts.attempt import Attempt
+    from rowlock.worker.claim.producer import LeaseClaimer
+    from rowlock.worker.claim.slots import Slots
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 LONGEST_GAP_S = 0.11
@@ -147,3 +150,62 @@ class WriterSlot:
         self._gap = None
         self._file_lock.release()
         self._on_free()
+
+
+class WriterClaimer:
+    """A claimer for a queue with transactional handlers on SQLite.
+
+    It claims the other records first, and one transactional record whenever it gets the `WriterSlot`.
+    """
+
+    def __init__(self, slots: Slots, claimer: LeaseClaimer, writer: WriterSlot) -> None:
+        self.writer = writer
+        self._slots = slots
+        self._claimer = claimer
+        slots.on_leave(self._leave)
+
+    @property
+    def claimed_limited(self) -> bool:
+        """Whether the last claim included jobs with a lock or a limit."""
+        return self._claimer.claimed_limited
+
+    @property
+    def drained(self) -> bool:
+        """Always False, because transactional records are claimed one at a time."""
+        return False
+
+    async def peek(self) -> Peek:
+        """Poll for due records."""
+        return await self._claimer.peek()
+
+    async def claim(self, limit: int) -> int:
+        """Claim due records for at most `limit` slots."""
+        await self._claimer.prepare()
+        writer = self.writer
+        if (began := monotonic()) >= writer.goes_first_at and writer.take():
+            started = await self._start_transactional()
+            writer.went_first(monotonic() - began)
+            if started:
+                return started
+        started, began = 0, monotonic()
+        if writer.others is not None and began >= writer.skip_others_until:
+            started = self._slots.start_claimed(*await self._claimer.take(writer.others, limit))
+            if started:
+                writer.others_started()
+            else:
+                writer.found_no_others(monotonic() - began)
+        if started < limit and writer.take():
+            started += await self._start_transactional()
+        return started
+
+    async def _start_transactional(self) -> int:
+        records: list[Claimed] = []
+        try:
+            records, sent = await self._claimer.take(self.writer.source, 1)
+        finally:
+            self.writer.hold(records[0].token if records else None)
+        return self._slots.start_claimed(records, sent)
+
+    def _leave(self, attempt: Attempt) -> None:
+        if any(part.token == self.writer.token for part in attempt.parts):
+            self.writer.leave(self._slots.resources.loop)
