@@ -16,6 +16,7 @@ from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, LONGEST_PAUSE_S, Pauses
 from rowlock.worker.monitoring.shortage import shortage_of
+from rowlock.worker.query_limiter import Unlimited
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -52,7 +53,7 @@ class Service(ABC):
     def __init__(self, db: Database, health: ServiceHealth) -> None:
         self.db = db
         self.health = health
-        self._limiter: QueryLimiter | None = None
+        self._limiter: QueryLimiter | Unlimited = Unlimited()
         self._stopped = False
         self._woken = False
         self._pause: asyncio.Future[None] | None = None
@@ -63,8 +64,6 @@ class Service(ABC):
 
     async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Await a query with a timeout. See `ServiceHealth.query`."""
-        if self._limiter is None:
-            return await self.health.query(statement, seconds)
         with closing(statement):  # close the coroutine even if it is never awaited
             async with self._limiter.permit():
                 return await self.health.query(statement, seconds)
@@ -90,9 +89,7 @@ class Service(ABC):
                 self.health.begin_round()
                 self._woken = False
                 try:
-                    pause_s = await self.work()
-                    if self._limiter is not None:
-                        pause_s = self._limiter.pause(pause_s, self.max_idle_pause_s)
+                    pause_s = self._limiter.pause(await self.work(), self.max_idle_pause_s)
                 except NoProgress as reason:
                     await self._back_off(self.health.made_no_progress(str(reason)))
                     continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from time import monotonic
 
 MAX_QUERIES = 2
@@ -42,6 +42,23 @@ class QueryLimits:
             yield
         finally:
             release()
+
+
+class Unlimited:
+    """The limiter of a database without tenant schemas. It permits every query at once."""
+
+    is_failing = False
+
+    def note_activity(self) -> None:
+        """Record that the schema has work."""
+
+    def pause(self, seconds: float, max_s: float) -> float:
+        """Return a service's pause unchanged."""
+        return seconds
+
+    def permit(self) -> AbstractAsyncContextManager[None]:
+        """Let the block send a query."""
+        return nullcontext()
 
 
 class QueryLimiter:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.suspects import Admit
@@ -75,11 +74,11 @@ class Producer(Service):
     async def work(self) -> float:
         """Claim due records. An idle iteration costs one read."""
         slots = self.slots
-        sure = self._expects_work and not (self._limiter is not None and self._limiter.is_failing)
+        sure = self._expects_work and not self._limiter.is_failing
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
-        if slots.pool is not None and (self._is_full or not sure):
-            slots.pool.withdraw(slots)
+        if self._is_full or not sure:
+            slots.share.withdraw()
         if self._is_full or slots.resources.draining:
             return IDLE_HEARTBEAT_S
         fault_points.hit("claiming")
@@ -95,7 +94,7 @@ class Producer(Service):
             if slots.resources.draining:
                 return IDLE_HEARTBEAT_S
         self._claim_requested = False
-        with self._reserve(free) as reserved:
+        with slots.share.reserve(free, self.wake, is_failing=self.health.is_failing) as reserved:
             if not reserved:
                 return IDLE_HEARTBEAT_S
             started = await self.claimer.claim(reserved)
@@ -109,12 +108,6 @@ class Producer(Service):
         if sure and self.claimer.claimed_limited:
             return 0.0  # poll now, to learn when the next limited job can start
         return adaptive_interval(self._worked_at, self._poll_s)
-
-    def _reserve(self, free: int) -> AbstractContextManager[int]:
-        """Reserve slots for a claim, if other schemas share them. A failing schema reserves only one slot."""
-        if self.slots.pool is None:
-            return nullcontext(free)
-        return self.slots.pool.reserve(self.slots, 1 if self.health.is_failing else free, self.wake)
 
     def call(self) -> None:
         """Claim now, because work may be due."""
@@ -131,8 +124,7 @@ class Producer(Service):
 
     def _note_work(self) -> None:
         self._worked_at = monotonic()
-        if self._limiter is not None:
-            self._limiter.note_activity()
+        self._limiter.note_activity()
 
     def on_capacity(self) -> None:
         """Resume claiming after a slot was freed or settlements were written."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Generator, Sized
-from contextlib import contextmanager
-from typing import Protocol
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 MAX_CLAIMS = 3
 """Max concurrent claims of one queue. Each needs a connection."""
@@ -14,13 +13,57 @@ RESERVATION_S = 0.5
 """The timeout of a slot reservation. A slower claim is probably blocked, so other schemas may then use the slots."""
 
 
-class Member(Protocol):
-    """One schema's attempts in the queue."""
+class SlotShare:
+    """A schema's access to the slots of a queue. Without tenant schemas, it gets every free slot."""
 
-    @property
-    def running(self) -> Sized:
-        """The attempts whose handlers haven't ended."""
-        ...
+    def __init__(self, running: Sized) -> None:
+        self.running = running
+        """The schema's attempts whose handlers haven't ended."""
+        self.overran: set[object] = set()
+        """The queue's attempts that outlived their grace period."""
+
+    def reserve(self, limit: int, wake: Callable[[], None], *, is_failing: bool) -> AbstractContextManager[int]:
+        """Reserve at most `limit` slots for the claim in the block, and yield their number.
+
+        If this yields 0, the schema is queued for the next free slot. `wake` is then called, and the schema must call
+        `reserve` again, or `withdraw`.
+        """
+        return nullcontext(limit)
+
+    def withdraw(self) -> None:
+        """Stop waiting for a slot."""
+
+    def admit(self) -> bool:
+        """Return whether a slot is free for a claimed job. This can only be False after a reservation has expired."""
+        return True
+
+    def release(self) -> None:
+        """Offer a slot that has become free to the other schemas."""
+
+
+class PooledShare(SlotShare):
+    """A schema's access to slots that other schemas use, too."""
+
+    def __init__(self, running: Sized, pool: SlotPool) -> None:
+        super().__init__(running)
+        self.overran = pool.overran
+        self._pool = pool
+
+    def reserve(self, limit: int, wake: Callable[[], None], *, is_failing: bool) -> AbstractContextManager[int]:
+        """Reserve slots in the pool. A failing schema gets only one."""
+        return self._pool.reserve(self, 1 if is_failing else limit, wake)
+
+    def withdraw(self) -> None:
+        """Stop waiting for a slot."""
+        self._pool.withdraw(self)
+
+    def admit(self) -> bool:
+        """Return whether the pool has a free slot."""
+        return self._pool.admit(self)
+
+    def release(self) -> None:
+        """Wake the schema that gets the free slot."""
+        self._pool.wake_next()
 
 
 class SlotPool:
@@ -31,20 +74,16 @@ class SlotPool:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._active: set[Member] = set()
+        self._active: set[SlotShare] = set()
         """The members that may have running jobs. Only these are scanned to count the used slots."""
-        self._reserved: dict[Member, int] = {}
-        self._waiting: dict[Member, Callable[[], None]] = {}
+        self._reserved: dict[SlotShare, int] = {}
+        self._waiting: dict[SlotShare, Callable[[], None]] = {}
         self.overran: set[object] = set()
         """The attempts of all members that outlived their grace period."""
 
     @contextmanager
-    def reserve(self, member: Member, limit: int, wake: Callable[[], None]) -> Generator[int]:
-        """Reserve at most `limit` slots for the claim in the block, and yield their number.
-
-        `member` is one schema's `Slots`. If this yields 0, that schema is queued for the next free slot. `wake` is then
-        called, and the schema must call `reserve` again, or `withdraw`.
-        """
+    def reserve(self, member: SlotShare, limit: int, wake: Callable[[], None]) -> Generator[int]:
+        """Reserve slots for one schema. See `SlotShare.reserve`."""
         self._waiting[member] = wake
         if self._next() is not member:
             self.wake_next()
@@ -59,12 +98,12 @@ class SlotPool:
             timer.cancel()
             self._release(member)
 
-    def admit(self, member: Member) -> bool:
-        """Return whether a slot is free for a claimed job. This can only be False after a reservation has expired."""
+    def admit(self, member: SlotShare) -> bool:
+        """Return whether a slot is free for a job that `member` has claimed."""
         self._active.add(member)
         return self._running() < self._size
 
-    def withdraw(self, member: Member) -> None:
+    def withdraw(self, member: SlotShare) -> None:
         """Stop waiting for a slot."""
         self._waiting.pop(member, None)
         self.wake_next()
@@ -74,12 +113,12 @@ class SlotPool:
         if (member := self._next()) is not None:
             self._waiting[member]()
 
-    def _next(self) -> Member | None:
+    def _next(self) -> SlotShare | None:
         if not self._waiting or len(self._reserved) >= MAX_CLAIMS or self._free() <= 0:
             return None
         return min(self._waiting, key=lambda member: len(member.running))
 
-    def _release(self, member: Member) -> None:
+    def _release(self, member: SlotShare) -> None:
         self._reserved.pop(member, None)
         self._active = {each for each in self._active if each.running}
         self.wake_next()

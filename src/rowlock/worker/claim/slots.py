@@ -32,6 +32,7 @@ from rowlock.worker.attempts.multi_row import MultiRowAttempt, RowAttempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.background_service import NoProgress
+from rowlock.worker.claim.slot_pool import PooledShare, SlotShare
 from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.error_log import describe_error, log
@@ -104,12 +105,12 @@ class Slots:
         self.transactions = transactions
         self.queue = queue
         self.size = size
-        self.pool = pool
-        """Divides the `size` slots among several schemas. None if there is only one."""
         self.batch_size = registry.batch_size
         """Max records per handler call, or None if it isn't a batch handler."""
         self.running: dict[str, Attempt] = {}
         """The attempts whose handlers haven't ended, by token."""
+        self.share = SlotShare(self.running) if pool is None else PooledShare(self.running, pool)
+        """Grants the `size` slots, which several schemas may share."""
         self.open = 0
         """How many records have no outcome yet."""
         self.deadline_timer = DeadlineTimer(resources.loop, self.running)
@@ -118,7 +119,6 @@ class Slots:
         """Runs handlers with `executor="process"`. With None, they run on threads."""
         self._on_leave: list[Callable[[Attempt], None]] = []
         self._nothing_due_at = float("-inf")
-        self._overran = set[object]() if pool is None else pool.overran
         self._short_in_a_row = 0
         self.here: dict[Any, Attempt] = {}
         """The running attempts, by record id. Prevents starting a record twice in this process."""
@@ -202,7 +202,7 @@ class Slots:
         if record.cancelled:  # a cancel request arrived before this claim
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
             return False
-        if self.resources.draining or (self.pool is not None and not self.pool.admit(self)):
+        if self.resources.draining or not self.share.admit():
             self._release(attempt)
             return False
         if (earlier := self.here.get(attempt.id)) is not None:
@@ -316,8 +316,8 @@ class Slots:
 
     def overran(self, attempt: Attempt) -> None:
         """Track a handler that outlived its grace period. If these fill every slot, report the worker as stuck."""
-        self._overran.add(attempt)
-        if len(self._overran) >= self.size:
+        self.share.overran.add(attempt)
+        if len(self.share.overran) >= self.size:
             self.resources.on_stuck(
                 f"every slot of queue {self.queue!r} is taken by a handler that did not end within its overrun, "
                 f"the last by job {attempt.record.job!r}"
@@ -330,14 +330,13 @@ class Slots:
             seconds = (attempt.ended or attempt.begun) - attempt.begun
             attempt.series.seconds.observe(seconds)
             self._short_in_a_row = self._short_in_a_row + 1 if seconds < SHORT_S else 0
-        self._overran.discard(attempt)
+        self.share.overran.discard(attempt)
         for part in attempt.parts:
             if self.here.get(part.id) is part:
                 del self.here[part.id]
         for callback in self._on_leave:
             callback(attempt)
-        if self.pool is not None:
-            self.pool.wake_next()
+        self.share.release()
         if self._changed is not None:
             self._notify_change()
 
