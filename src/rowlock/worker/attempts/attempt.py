@@ -483,6 +483,11 @@ class Attempt:
 
     # --- overridden for batch handlers ------------------------------------------------------------------------
 
+    @staticmethod
+    def combine(parts: Sequence[Attempt]) -> Attempt:
+        """Return the attempt that runs the handler for these records. Only a batch handler has more than one."""
+        return parts[0]
+
     @property
     def parts(self) -> Sequence[Attempt]:
         """One attempt per record: only `self`, or the members of a batch."""

@@ -22,6 +22,11 @@ class RowAttempt(Attempt):
 
     batch: MultiRowAttempt
 
+    @staticmethod
+    def combine(parts: Sequence[Attempt]) -> Attempt:
+        """Return the attempt that runs the batch handler for these records."""
+        return MultiRowAttempt([part for part in parts if isinstance(part, RowAttempt)])
+
     def follow(self, batch: MultiRowAttempt) -> None:
         """Copy the times and the commit status from the attempt that runs the handler."""
         self.batch = batch
@@ -40,9 +45,9 @@ class RowAttempt(Attempt):
 class MultiRowAttempt(Attempt):
     """One call of a batch handler. Logs and the context show the first record."""
 
-    def __init__(self, members: Sequence[RowAttempt], claimed_at: float) -> None:
+    def __init__(self, members: Sequence[RowAttempt]) -> None:
         first = members[0]
-        super().__init__(first.owner, first.record._replace(token=f"{first.token} batch"), claimed_at)
+        super().__init__(first.owner, first.record._replace(token=f"{first.token} batch"), first.renewed_at)
         self.spec = first.spec
         self.input = [member.input for member in members]
         self.members = members

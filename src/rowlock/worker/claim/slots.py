@@ -28,7 +28,7 @@ from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.deadlines import DeadlineTimer
 from rowlock.worker.attempts.handler import Refused
-from rowlock.worker.attempts.multi_row import MultiRowAttempt, RowAttempt
+from rowlock.worker.attempts.multi_row import RowAttempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.background_service import NoProgress
@@ -157,21 +157,10 @@ class Slots:
         started, size = 0, self.batch_size or 1
         try:
             fault_points.hit("claimed")
-            if self.batch_size is None:
-                for attempt in attempts:
-                    if self._prepare(attempt, unseen_s):
-                        self._run(attempt)
-                    started += 1
-            else:
-                for first in range(0, len(attempts), size):
-                    members = [
-                        each
-                        for each in attempts[first : first + size]
-                        if isinstance(each, RowAttempt) and self._prepare(each, unseen_s)
-                    ]
-                    if members:
-                        self._run(MultiRowAttempt(members, sent))
-                    started += size
+            while group := attempts[started : started + size]:
+                if ready := [each for each in group if self._prepare(each, unseen_s)]:
+                    self._run(kind.combine(ready))
+                started += len(group)
         except BaseException as error:  # noqa: BLE001 - requeue now, instead of waiting for lease expiry
             log.error(
                 "queue %r: %d claimed jobs could not be started, and are requeued (%s)",
