@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import signal
 import threading
@@ -15,9 +14,7 @@ from functools import partial
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from rowlock.databases import current_schema
 from rowlock.model.context import Context, ProcessContext, StopReason
-from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
     MAX_TIMEOUTS,
@@ -30,10 +27,8 @@ from rowlock.model.settlement import (
     is_outcome,
     not_an_outcome,
 )
-from rowlock.store.driver_errors import unavailable
-from rowlock.store.sessions.protocols import NO_CAP
 from rowlock.store.types import SettleResult
-from rowlock.worker.attempts import middleware
+from rowlock.worker.attempts import middleware, reports
 from rowlock.worker.attempts.deadlines import CLOSE_S
 from rowlock.worker.attempts.handler import decode
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
@@ -41,7 +36,6 @@ from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.clock import monotonic
 from rowlock.worker.forks import exit_if_forked
 from rowlock.worker.monitoring import outage
-from rowlock.worker.monitoring.error_log import log, log_failure
 from rowlock.worker.threads import RETRY_S
 
 if TYPE_CHECKING:
@@ -92,6 +86,7 @@ class Attempt:
     """How the handler ended. None while it runs, or if its result is discarded."""
     stop: StopReason | None = None
     """Why the handler was asked to stop."""
+    cause = NO_CAUSE
     cancelled = False
     """Whether a cancel request has arrived. That can happen in any state."""
     overran = False
@@ -112,7 +107,6 @@ class Attempt:
     _arguments: tuple[Any, ...]
     _remote: Callable[[Attempt], Awaitable[Any]] | None = None
     _on_stop: Callable[[StopReason | None], None] | None = None
-    _cause = NO_CAUSE
     _stray: BaseException | None = None
     """SystemExit or KeyboardInterrupt from a task that the handler started."""
     _context: Context | None = None
@@ -197,7 +191,7 @@ class Attempt:
         except BaseException:  # noqa: BLE001, S110 - inspecting the result raised, so there is no outcome
             pass
         error = None  # break the reference cycle through the traceback
-        if self.transaction is None:
+        if not self.spec.transactional:  # otherwise `TransactionalRun` first commits or rolls back
             self.on_loop()
 
     def in_thread(self) -> None:
@@ -257,7 +251,8 @@ class Attempt:
         if late:
             self.transition(Trigger.TIME_OUT)
             if not self.overran:
-                self.report_failure(self._timeout_error(error), TimedOut())
+                timeout = reports.timeout_error(self.record, error, killed=self._remote is not None)
+                self.report_failure(timeout, TimedOut())
             return TimedOut(error)
         if self._stray is not None:
             error = self._stray
@@ -270,7 +265,7 @@ class Attempt:
                 return Interrupted(started=True)
             self.report_failure(error)
         else:
-            self._cause = Cause(error)
+            self.cause = Cause(error)
         return Raised(error)
 
     # --- 4. settle, and free the slot -----------------------------------------------------------------------
@@ -280,15 +275,15 @@ class Attempt:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self.closed:
-            self._report_dropped()
-        elif self.settled is not None:
+        if not self.closed and self.settled is not None:
             self._close_committed(self.settled)
-        elif self.end is not None:
+        elif not self.closed and self.end is not None:
             self.close(self.end)
-        else:  # another thread detected that the claim was lost
-            self.lose()
-            self._report_dropped()
+        else:
+            if not self.closed:  # another thread detected that the claim was lost
+                self.lose()
+            if self.begun is not None:
+                reports.log_dropped(self.owner.db, self.record, monotonic() - self.begun, lost=self.lost)
         self.end = None
         # The task and the context both refer to this attempt. Break those cycles, because garbage collection took a
         # third of a short handler's time.
@@ -304,11 +299,6 @@ class Attempt:
         for part, settlement in zip(self.parts, settlements, strict=True):
             self.owner.settled(part, settlement, SettleResult.SETTLED)
         self.transition(Trigger.CLOSE)
-
-    def pop_cause(self) -> Cause:
-        """Return and clear the exception that ends the job. Its traceback would otherwise form a reference cycle."""
-        cause, self._cause = self._cause, NO_CAUSE
-        return cause
 
     # --- timeout, cancellation and shutdown -----------------------------------------------------------------
 
@@ -341,7 +331,8 @@ class Attempt:
         if self.closed or self.ended is not None:
             return
         self.overran = True
-        self._report(self._timeout_error(), TimedOut(), still_runs=True)
+        timeout = reports.timeout_error(self.record, None, killed=self._remote is not None)
+        self._report(timeout, TimedOut(), still_runs=True)
         if self.cancelled or all(self.owner.is_final(part, TimedOut()) for part in self.parts):
             self.stop_waiting()
         else:
@@ -452,12 +443,7 @@ class Attempt:
         """Return whether an outage aborted the handler's transaction. If so, the attempt isn't counted."""
         if self.transaction is None or not self.transaction.aborted_by_outage(error):
             return False
-        log.warning(
-            "%s: attempt %d was undone, and isn't counted: %s",
-            job_label(self.record.id, self.record.job, self.database),
-            self.record.attempt,
-            unavailable(self.owner.db, error),
-        )
+        reports.log_undone(self.owner.db, self.record, error)
         return True
 
     def begin_commit(self) -> bool:
@@ -540,7 +526,7 @@ class Attempt:
                 self.show_stop(self.stop)
         return self._context
 
-    # --- log lines ----------------------------------------------------------------------------------------------
+    # --- failures -----------------------------------------------------------------------------------------------
 
     def report_failure(self, error: BaseException, end: TimedOut | None = None) -> None:
         """Log the failure, then call the `on_failure` hooks with the live exception.
@@ -560,59 +546,12 @@ class Attempt:
             self._unreported = None
             self._report(*failure)
 
-    def remember_fatal_error(self, cause: Cause) -> None:
-        """Remember the exception for the `dead` event."""
-        self._cause = cause
-
     def _report(self, error: BaseException, end: End, *, still_runs: bool = False) -> None:
-        record, resources = self.record, self.owner.resources
-        of_max = "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}"
         for part in self.parts:
             if not self.cancelled and self.owner.is_final(part, end):
-                part.remember_fatal_error(
-                    Cause(error, logged=part is self)
-                )  # the rows of a batch are logged when they are settled
-        last = self._cause.logged
-        state = {"rowlock_state": "dead"} if last else {}
-        log_failure(
-            error,
-            "%s: attempt %d%s failed%s%s",
-            job_label(record.id, record.job, self.database),
-            record.attempt,
-            of_max,
-            ", and its handler still runs" if still_runs else "",
-            "; the job is dead" if last else "",
-            level=logging.ERROR if last else logging.WARNING,
-            extra={**job_fields(record.id, record.job, self.database), **state},
-        )
-        for hook in resources.failure:
-            try:
-                with current_schema(self.owner.db.tenant):
-                    hook(error, self.context())
-            except BaseException as raised:  # noqa: BLE001 - the attempt has failed already
-                resources.events.log_once(hook, raised, "on_failure hook")
-
-    def _timeout_error(self, stopped: BaseException | None = None) -> TimeoutError:
-        killed = "" if self._remote is None else ", so its process was killed"
-        error = TimeoutError(
-            f"the handler of job {self.record.job!r} did not end within {self.record.timeout_ms} ms{killed}"
-        )
-        if self._remote is None:
-            error.__cause__ = stopped  # its traceback shows where the handler was
-        return error
-
-    def _report_dropped(self) -> None:
-        if self.begun is None:
-            return
-        record = self.record
-        why = "another worker can have the job" if self.lost else "it had been settled as timed out"
-        log.warning(
-            "%s: the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
-            job_label(record.id, record.job, self.database),
-            record.attempt,
-            monotonic() - self.begun,
-            why,
-        )
+                part.cause = Cause(error, logged=part is self)  # the rows of a batch are logged when they are settled
+        reports.log_failed(self.owner.db, self.record, error, dead=self.cause.logged, still_runs=still_runs)
+        reports.call_failure_hooks(self.owner.db, self.owner.resources, error, self.context)
 
 
 class Owner(Protocol):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from rowlock.model.context import StopReason
-from rowlock.model.log_labels import job_label
 from rowlock.model.settlement import (
     Cancelled,
     End,
@@ -25,7 +24,8 @@ from rowlock.model.settlement import (
 )
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
-from rowlock.worker.attempts.attempt import Attempt
+from rowlock.worker.attempts import reports
+from rowlock.worker.attempts.attempt import NO_CAUSE, Attempt
 from rowlock.worker.attempts.deadlines import DeadlineTimer
 from rowlock.worker.attempts.handler import Refused
 from rowlock.worker.attempts.multi_row import RowAttempt
@@ -269,7 +269,7 @@ class Slots:
             self.open -= 1
             self._notify_change()
         self.held.pop(settlement.token, None)
-        cause = attempt.pop_cause()
+        cause, attempt.cause = attempt.cause, NO_CAUSE  # its traceback would form a reference cycle
         if attempt.record.limited:
             self.hooks.on_limit_freed()
         if result is SettleResult.LOST:
@@ -330,17 +330,9 @@ class Slots:
             self._notify_change()
 
     def _log_lost(self, attempt: Attempt) -> None:
-        record = attempt.record
-        why = "somebody else has changed the job"
-        if attempt.begun is not None and attempt.spec.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:
-            why = f"this process was suspended, or couldn't renew the lease, for the lease's {attempt.lease_s:g} s"
-        log.warning(
-            "%s: attempt %d lost its claim, since %s; another worker can have the job, and this "
-            "attempt's result is discarded",
-            job_label(record.id, record.job, self.db.name),
-            record.attempt,
-            why,
-        )
+        ran_leased = attempt.begun is not None and attempt.spec.leased
+        expired = ran_leased and monotonic() - attempt.renewed_at >= attempt.lease_s
+        reports.log_lost(self.db, attempt.record, expired=expired)
         attempt.series.count_lost()
         if self.resources.events.wanted("lost"):
             self._emit("lost", attempt)

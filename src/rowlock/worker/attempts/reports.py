@@ -1,0 +1,90 @@
+"""The log lines and failure hooks of an attempt that didn't succeed."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from rowlock.databases import current_schema
+from rowlock.model.log_labels import job_fields, job_label
+from rowlock.store.driver_errors import unavailable
+from rowlock.store.sessions.protocols import NO_CAP
+from rowlock.worker.monitoring.error_log import log, log_failure
+
+if TYPE_CHECKING:
+    from rowlock.model.context import Context
+    from rowlock.store.database import Database
+    from rowlock.store.types import Claimed
+    from rowlock.worker.resources import WorkerResources
+
+
+def timeout_error(record: Claimed, stopped: BaseException | None, *, killed: bool) -> TimeoutError:
+    """Return the error of a timeout. `stopped` is what the handler raised when it was stopped."""
+    how = ", so its process was killed" if killed else ""
+    error = TimeoutError(f"the handler of job {record.job!r} did not end within {record.timeout_ms} ms{how}")
+    if not killed:
+        error.__cause__ = stopped  # its traceback shows where the handler was
+    return error
+
+
+def log_failed(db: Database, record: Claimed, error: BaseException, *, dead: bool, still_runs: bool) -> None:
+    """Log a failed attempt: as an error if the job is now dead, otherwise as a warning."""
+    log_failure(
+        error,
+        "%s: attempt %d%s failed%s%s",
+        job_label(record.id, record.job, db.name),
+        record.attempt,
+        "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}",
+        ", and its handler still runs" if still_runs else "",
+        "; the job is dead" if dead else "",
+        level=logging.ERROR if dead else logging.WARNING,
+        extra={**job_fields(record.id, record.job, db.name), **({"rowlock_state": "dead"} if dead else {})},
+    )
+
+
+def call_failure_hooks(
+    db: Database, resources: WorkerResources, error: BaseException, context: Callable[[], Context]
+) -> None:
+    """Call the `on_failure` hooks with the live exception. Never raises."""
+    for hook in resources.failure:
+        try:
+            with current_schema(db.tenant):
+                hook(error, context())
+        except BaseException as raised:  # noqa: BLE001 - the attempt has failed already
+            resources.events.log_once(hook, raised, "on_failure hook")
+
+
+def log_undone(db: Database, record: Claimed, error: BaseException) -> None:
+    """Log that an outage has rolled back the handler's transaction."""
+    log.warning(
+        "%s: attempt %d was undone, and isn't counted: %s",
+        job_label(record.id, record.job, db.name),
+        record.attempt,
+        unavailable(db, error),
+    )
+
+
+def log_lost(db: Database, record: Claimed, *, expired: bool) -> None:
+    """Log a lost claim. `expired` says that this process didn't renew the lease in time."""
+    why = "somebody else has changed the job"
+    if expired:
+        why = f"this process was suspended, or couldn't renew the lease, for the lease's {record.lease_ms / 1000:g} s"
+    log.warning(
+        "%s: attempt %d lost its claim, since %s; another worker can have the job, and this "
+        "attempt's result is discarded",
+        job_label(record.id, record.job, db.name),
+        record.attempt,
+        why,
+    )
+
+
+def log_dropped(db: Database, record: Claimed, seconds: float, *, lost: bool) -> None:
+    """Log that a handler has ended after its attempt was closed."""
+    log.warning(
+        "%s: the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
+        job_label(record.id, record.job, db.name),
+        record.attempt,
+        seconds,
+        "another worker can have the job" if lost else "it had been settled as timed out",
+    )
