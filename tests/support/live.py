@@ -33,7 +33,7 @@ EVENTS = ("enqueued", "claimed", "settled", "lost", "blocked", "rescued", "outag
 def time_out() -> None:
     """Move the calling handler's deadline to now. On a busy machine, a short timeout would hit other attempts, too."""
     attempt = current.get()
-    attempt.expire()
+    attempt.deadline.expire()
     attempt.owner.resources.threads.call(attempt.on_deadline)
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rowlock import JobGroup
-from rowlock.worker.attempts.deadlines import DeadlineTimer
+from rowlock.worker.attempts.deadlines import Deadline, DeadlineTimer
 from support.scripted import SlotsHarness
 
 
@@ -41,11 +41,13 @@ def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def attempt(deadline: float, told: list[float]) -> Any:
-    made = SimpleNamespace(check_at=deadline)
+    made = SimpleNamespace(deadline=Deadline(60, renew_until=0))
+    made.deadline.at = deadline
+    made.deadline.watch()
 
     def on_deadline() -> None:
-        made.check_at = float("inf")
-        told.append(deadline)
+        if made.deadline.check():
+            told.append(deadline)
 
     made.on_deadline = on_deadline
     return made
@@ -57,7 +59,7 @@ def test_the_timer_fires_at_the_earliest_deadline_for_due_attempts(now: list[flo
     running = {str(deadline): attempt(deadline, told) for deadline in (130.0, 110.0, 110.0004, 120.0)}
     deadline_timer = DeadlineTimer(loop, running)  # type: ignore[arg-type]
     for one in running.values():
-        deadline_timer.set(one.check_at)
+        deadline_timer.set(one.deadline.check_at)
     assert [timer.delay for timer in loop.armed] == [10.0]
     now[0] = 110.0
     loop.armed[0].ring()
@@ -82,6 +84,20 @@ def test_the_timer_rearms_after_firing_with_nothing_due(now: list[float]) -> Non
     now[0] = 139.0
     loop.armed[0].ring()
     assert (told, loop.armed, deadline_timer.at) == ([], [], float("inf"))
+
+
+def test_an_extended_deadline_moves_the_timeout_and_the_end_of_renewal(now: list[float]) -> None:
+    # contract: R3, L4
+    deadline = Deadline(10, renew_until=0)
+    deadline.start(grace_s=5)
+    assert (deadline.watch(), deadline.renew_until) == (110, 115)
+    now[0] = 108
+    deadline.extend()
+    now[0] = 110
+    assert not deadline.check()
+    assert (deadline.check_at, deadline.renew_until) == (118, 123)
+    now[0] = 118
+    assert deadline.check()
 
 
 def test_an_attempt_and_its_task_are_freed_when_they_end_without_the_collector() -> None:

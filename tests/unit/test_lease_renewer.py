@@ -118,7 +118,7 @@ async def test_renewal_ends_at_the_deadline_and_overrun() -> None:
     """contract: L4"""
     holds = Holds()
     [attempt] = await holds.begin(25.0)
-    attempt.limit = monotonic() - 0.001
+    attempt.deadline.renew_until = monotonic() - 0.001
     await holds.kept.work()
     assert holds.db.called("renew") == []
     assert holds.db.called("verify_holds") != []
@@ -129,7 +129,7 @@ async def test_the_limit_counts_from_the_handlers_start() -> None:
     """contract: L4, R3"""
     holds = Holds()
     [attempt] = await holds.begin(0.0)
-    assert attempt.limit == attempt.deadline + attempt.spec.overrun_s
+    assert attempt.deadline.renew_until == attempt.deadline.at + attempt.spec.overrun_s
     assert attempt.spec.overrun_s == 60.0, "one lease"
     await holds.end()
 

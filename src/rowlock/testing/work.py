@@ -123,7 +123,7 @@ def _poll_cancel(attempt: Attempt) -> None:
 
 def _time_out(attempt: Attempt) -> None:
     """Time out the attempt, as a worker's deadline timer would. Thread-safe."""
-    attempt.expire()  # mark the timeout now, in case the handler ends before the loop runs the callback
+    attempt.deadline.expire()  # mark the timeout now, in case the handler ends before the loop runs the callback
     resources = attempt.owner.resources
     if threading.get_ident() == resources.thread:
         attempt.on_deadline()

@@ -100,7 +100,7 @@ class RenewedLeases(Service):
                 self._lost(attempt)  # the process was stopped, or cut off from the database, for longer than the lease
             elif attempt.id in seen or attempt.token in self.singles:
                 continue
-            elif age >= attempt.lease_s / RENEW_DIVISOR and now < attempt.limit:
+            elif age >= attempt.lease_s / RENEW_DIVISOR and now < attempt.deadline.renew_until:
                 due.append(attempt)
                 seen.add(attempt.id)
             elif age >= self.pace_s:

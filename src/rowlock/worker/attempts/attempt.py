@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
@@ -29,7 +28,7 @@ from rowlock.model.settlement import (
 )
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import middleware, reports
-from rowlock.worker.attempts.deadlines import CLOSE_S
+from rowlock.worker.attempts.deadlines import Deadline
 from rowlock.worker.attempts.handler import decode
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 from rowlock.worker.attempts.stray_tasks import current
@@ -79,9 +78,6 @@ class Attempt:
     begun: float | None = None
     """When the handler started."""
     ended: float | None = None
-    deadline = 0.0
-    check_at = math.inf
-    """When the deadline timer calls `on_deadline` next."""
     end: End | None = None
     """How the handler ended. None while it runs, or if its result is discarded."""
     stop: StopReason | None = None
@@ -121,8 +117,9 @@ class Attempt:
         self.lease_s = record.lease_ms / 1000
         # `claimed_at` is when the claim was sent, so the lease lasts at least until `renewed_at + lease_s`.
         self.renewed_at = claimed_at
-        # Lease renewal stops at this time. One extra lease period allows for a delayed start.
-        self.limit = claimed_at + self.lease_s * 2 + record.timeout_ms / 1000
+        timeout_s = record.timeout_ms / 1000
+        # One extra lease period allows for a delayed start.
+        self.deadline = Deadline(timeout_s, renew_until=claimed_at + self.lease_s * 2 + timeout_s)
 
     @property
     def closed(self) -> bool:
@@ -158,8 +155,7 @@ class Attempt:
 
     def start_thread(self, run: Work) -> None:
         """Submit `run` to the thread pool, where it calls this attempt's `in_thread`."""
-        self.check_at = monotonic() + self.record.timeout_ms / 1000  # the earliest possible deadline
-        self.owner.deadline_timer.set(self.check_at)
+        self.owner.deadline_timer.set(self.deadline.watch())
         if not self.owner.resources.threads.submit(run):
             self.postpone()
 
@@ -173,8 +169,7 @@ class Attempt:
         resources = self.owner.resources
         try:
             if self._begin():
-                self.check_at = self.deadline
-                self.owner.deadline_timer.set(self.deadline)
+                self.owner.deadline_timer.set(self.deadline.watch())
                 try:
                     current.set(self)
                     if remote is not None:  # the middleware runs in the handler process
@@ -225,10 +220,8 @@ class Attempt:
         if self.owner.resources.draining:  # requeue without using up an attempt
             self.end = Interrupted()
             return False
-        begun = monotonic()
-        self.deadline = begun + self.record.timeout_ms / 1000
-        self.limit = self.deadline + self.spec.overrun_s
-        self.begun = begun  # set last, because the event loop reads `deadline` once this is set
+        self.begun = monotonic()
+        self.deadline.start(self.spec.overrun_s)
         return True
 
     # --- 3. decide the outcome ------------------------------------------------------------------------------
@@ -242,7 +235,7 @@ class Attempt:
         now = self.ended = monotonic()
         if not self.is_held():
             return None
-        late = self.state is AttemptState.TIMED_OUT or now >= self.deadline
+        late = self.state is AttemptState.TIMED_OUT or now >= self.deadline.at
         if self.cancelled:
             # If the handler didn't complete the work, the record is cancelled, whatever stopped the handler.
             return Cancelled() if late or self._stray is not None else _completed(value, error) or Cancelled()
@@ -304,24 +297,15 @@ class Attempt:
 
     def on_deadline(self) -> None:
         """Stop the handler if its deadline has passed. It then has a grace period (`overrun_s`) to exit."""
-        self.check_at = math.inf
-        if self.closed or self.ended is not None or self.state is AttemptState.TIMED_OUT:
+        if not self.deadline.check() or self.closed or self.ended is not None or self.state is AttemptState.TIMED_OUT:
             return
-        if self.begun is None:  # still waiting for a thread, so its timeout hasn't started
-            self.check_at = monotonic() + self.record.timeout_ms / 1000
-        elif self.deadline > monotonic() + CLOSE_S:  # the handler started late, waiting for a thread
-            self.check_at = self.deadline
-        elif not self.is_held():  # the process was suspended, so report a lost lease instead of a timeout
+        if not self.is_held():  # the process was suspended, so report a lost lease instead of a timeout
             for part in self.parts:
                 part.lose()
         elif self.stop is not StopReason.SHUTDOWN:
             self.transition(Trigger.TIME_OUT)
             self.request_stop(StopReason.DEADLINE)
             self._timer = self.owner.resources.loop.call_later(self.spec.overrun_s, self._on_overrun)
-
-    def expire(self) -> None:
-        """Move the deadline to now. Thread-safe."""
-        self.deadline = monotonic()
 
     def _on_overrun(self) -> None:
         """Handle a handler that outlived its grace period. Its slot stays taken until it exits.
@@ -336,9 +320,8 @@ class Attempt:
         if self.cancelled or all(self.owner.is_final(part, TimedOut()) for part in self.parts):
             self.stop_waiting()
         else:
-            wait_s = MAX_TIMEOUTS * self.record.timeout_ms / 1000
-            for each in (self, *self.parts):
-                each.limit = monotonic() + wait_s
+            wait_s = MAX_TIMEOUTS * self.deadline.timeout_s
+            self.deadline.keep_renewing(wait_s)
             self._timer = self.owner.resources.loop.call_later(wait_s, partial(self.stop_waiting, abandoned=True))
         self.owner.overran(self)
 
@@ -404,7 +387,7 @@ class Attempt:
 
     def extend_renewal(self) -> None:
         """Keep renewing the lease while the settlement waits for a lock. Otherwise the finished job would run again."""
-        self.limit = max(self.limit, monotonic() + self.lease_s)
+        self.deadline.keep_renewing(self.lease_s)
 
     def is_held(self) -> bool:
         """Return whether the record still belongs to this attempt. Thread-safe.
@@ -501,7 +484,7 @@ class Attempt:
             now, run_at = db.clock.host_now(), record.run_at
             if not (isinstance(run_at, datetime) and run_at.tzinfo is UTC):  # convert the driver's raw value
                 run_at = db.dialect.from_db(run_at)
-            left_s = record.timeout_ms / 1000 if self.begun is None or db.clock.bound else self.deadline - monotonic()
+            left_s = self.deadline.timeout_s if db.clock.bound else self.deadline.left_s
             # The test kit runs process jobs on threads. `ctx.state` must be unavailable there too.
             self._context = (ProcessContext if self.spec.in_process else Context)(
                 id=record.id,

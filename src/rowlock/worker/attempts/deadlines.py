@@ -1,8 +1,9 @@
-"""A shared timer for all attempt deadlines of a queue. A timer per attempt cost 10% of a short attempt's time."""
+"""An attempt's deadline, and the timer that all deadlines of a queue share. All times are monotonic seconds."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping
 from typing import Protocol
 
@@ -12,11 +13,62 @@ CLOSE_S = 0.0005
 """Timers can fire early, so a deadline within this tolerance counts as reached."""
 
 
+class Deadline:
+    """The time limits of one attempt. Other threads may read them at any moment."""
+
+    __slots__ = ("_grace_s", "at", "check_at", "renew_until", "timeout_s")
+
+    def __init__(self, timeout_s: float, renew_until: float) -> None:
+        self.timeout_s = timeout_s
+        self.at = math.inf
+        """When the handler times out. Infinite until it has started."""
+        self.renew_until = renew_until
+        """When lease renewal stops."""
+        self.check_at = math.inf
+        """When the timer checks this deadline next."""
+        self._grace_s = 0.0
+
+    @property
+    def left_s(self) -> float:
+        """The time until the deadline. Before the start, that is the whole timeout."""
+        return min(self.timeout_s, self.at - monotonic())
+
+    def start(self, grace_s: float) -> None:
+        """Start the timeout. The lease is renewed for `grace_s` longer."""
+        self._grace_s = grace_s
+        self.extend()
+
+    def extend(self) -> None:
+        """Count the timeout from now. The timer notices that at its next check, so any thread can call this."""
+        self.at = monotonic() + self.timeout_s
+        self.renew_until = self.at + self._grace_s
+
+    def expire(self) -> None:
+        """Move the deadline to now."""
+        self.at = monotonic()
+
+    def keep_renewing(self, seconds: float) -> None:
+        """Renew the lease for at least this much longer."""
+        self.renew_until = max(self.renew_until, monotonic() + seconds)
+
+    def watch(self) -> float:
+        """Schedule the next check, and return its time: the deadline, or before the start the earliest possible one."""
+        self.check_at = min(self.at, monotonic() + self.timeout_s)
+        return self.check_at
+
+    def check(self) -> bool:
+        """Return whether the deadline is reached. If it isn't, schedule the next check."""
+        if self.at > monotonic() + CLOSE_S:
+            self.watch()
+            return False
+        self.check_at = math.inf
+        return True
+
+
 class Timed(Protocol):
     """The part of an attempt that the deadline timer uses."""
 
-    check_at: float
-    """When to call `on_deadline` (monotonic). Infinite if there is no deadline to watch."""
+    deadline: Deadline
 
     def on_deadline(self) -> None:
         """Handle a reached deadline."""
@@ -26,7 +78,7 @@ class DeadlineTimer:
     """A timer that fires at the earliest deadline of the attempts that run. Use it only on the event loop.
 
     A new attempt can move the timer earlier, but a finished one doesn't reset it. After firing, the timer is set to the
-    earliest remaining deadline.
+    earliest remaining deadline. A timer for each attempt cost 10% of a short attempt's time.
     """
 
     __slots__ = ("_loop", "_running", "_timer", "at")
@@ -35,7 +87,7 @@ class DeadlineTimer:
         self._loop = loop
         self._running = running
         self._timer: asyncio.TimerHandle | None = None
-        self.at = float("inf")
+        self.at = math.inf
         """The monotonic time at which the timer fires."""
 
     def set(self, deadline: float) -> None:
@@ -50,12 +102,12 @@ class DeadlineTimer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.at = float("inf")
+        self.at = math.inf
 
     def _fire(self) -> None:
         self.stop()
         due = monotonic() + CLOSE_S
         for attempt in list(self._running.values()):
-            if attempt.check_at <= due:
+            if attempt.deadline.check_at <= due:
                 attempt.on_deadline()
-        self.set(min((each.check_at for each in self._running.values()), default=float("inf")))
+        self.set(min((each.deadline.check_at for each in self._running.values()), default=math.inf))

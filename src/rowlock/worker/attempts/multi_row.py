@@ -29,8 +29,8 @@ class RowAttempt(Attempt):
 
     def follow(self, batch: MultiRowAttempt) -> None:
         """Copy the times and the commit status from the attempt that runs the handler."""
-        self.batch = batch
-        self.begun, self.ended, self.limit, self.in_doubt = batch.begun, batch.ended, batch.limit, batch.in_doubt
+        self.batch, self.deadline = batch, batch.deadline
+        self.begun, self.ended, self.in_doubt = batch.begun, batch.ended, batch.in_doubt
 
     def request_stop(self, reason: StopReason) -> None:
         """Stop the handler once all records of its batch are closed."""
@@ -102,7 +102,7 @@ class MultiRowAttempt(Attempt):
 
     def _begin(self) -> bool:
         begins = super()._begin()
-        for member in self.members:  # copy the new time limit for lease renewal
+        for member in self.members:
             member.follow(self)
         return begins
 

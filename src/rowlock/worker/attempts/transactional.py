@@ -103,7 +103,7 @@ class TransactionalRun:
                     attempt.abort_commit(Cancelled() if attempt.cancelled else Interrupted(started=True))
                 elif settlements:
                     # Without a timeout, a lost response would block the slot forever.
-                    left_s = max(0.0, attempt.limit - monotonic())
+                    left_s = max(0.0, attempt.deadline.renew_until - monotonic())
                     async with self._transactions.within(left_s + timeout_s):
                         await self._asettle(transaction, settlements)
         except BaseException as error:  # noqa: BLE001 - no exception may reach the event loop
@@ -148,7 +148,10 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - a flush or a constraint that fails is the handler's failure
             self._fail(error)
             return
-        while SettleResult.BUSY in (results := transaction.settle(settlements)) and monotonic() < attempt.limit:
+        while (
+            SettleResult.BUSY in (results := transaction.settle(settlements))
+            and monotonic() < attempt.deadline.renew_until
+        ):
             yield True
         if any(result is not SettleResult.SETTLED for result in results):
             for part, result in zip(attempt.parts, results, strict=True):
