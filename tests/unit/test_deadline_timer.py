@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from rowlock import JobGroup
-from rowlock.worker.attempts.deadlines import Deadline, DeadlineTimer
+from rowlock.worker.attempts.deadline import Deadline
+from rowlock.worker.claim.deadline_timer import DeadlineTimer
 from support.scripted import SlotsHarness
 
 
@@ -36,7 +37,8 @@ class Hand:
 @pytest.fixture
 def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     at = [100.0]
-    monkeypatch.setattr("rowlock.worker.attempts.deadlines.monotonic", lambda: at[0])
+    for module in "attempts.deadline", "claim.deadline_timer":
+        monkeypatch.setattr(f"rowlock.worker.{module}.monotonic", lambda: at[0])
     return at
 
 

@@ -28,7 +28,7 @@ from rowlock.model.settlement import (
 )
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import middleware, reports
-from rowlock.worker.attempts.deadlines import Deadline
+from rowlock.worker.attempts.deadline import Deadline
 from rowlock.worker.attempts.handler import decode
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 from rowlock.worker.attempts.stray_tasks import current
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
-    from rowlock.worker.attempts.deadlines import DeadlineTimer
     from rowlock.worker.attempts.handler import HandlerSpec
     from rowlock.worker.job_hooks import JobHooks
     from rowlock.worker.resources import WorkerResources
@@ -155,7 +154,6 @@ class Attempt:
 
     def start_thread(self, run: Work) -> None:
         """Submit `run` to the thread pool, where it calls this attempt's `in_thread`."""
-        self.owner.deadline_timer.set(self.deadline.watch())
         if not self.owner.resources.threads.submit(run):
             self.postpone()
 
@@ -169,7 +167,6 @@ class Attempt:
         resources = self.owner.resources
         try:
             if self._begin():
-                self.owner.deadline_timer.set(self.deadline.watch())
                 try:
                     current.set(self)
                     if remote is not None:  # the middleware runs in the handler process
@@ -548,11 +545,6 @@ class Owner(Protocol):
     @property
     def resources(self) -> WorkerResources:
         """The worker's loop, threads, hooks and events."""
-        ...
-
-    @property
-    def deadline_timer(self) -> DeadlineTimer:
-        """The timer that enforces the timeouts of the queue's attempts."""
         ...
 
     @property

@@ -26,12 +26,12 @@ from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.attempt import NO_CAUSE, Attempt
-from rowlock.worker.attempts.deadlines import DeadlineTimer
 from rowlock.worker.attempts.handler import Refused
 from rowlock.worker.attempts.multi_row import RowAttempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.background_service import NoProgress
+from rowlock.worker.claim.deadline_timer import DeadlineTimer
 from rowlock.worker.claim.slot_pool import PooledShare, SlotShare
 from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
@@ -227,6 +227,7 @@ class Slots:
             else:
                 attempt.start_thread(run)
         self.running[attempt.token] = attempt
+        self.deadline_timer.set(attempt.deadline.watch())
 
     def _release(self, attempt: Attempt, delay_ms: int | None = None) -> None:
         settlement = self.settlement(attempt, Interrupted())

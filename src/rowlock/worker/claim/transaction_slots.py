@@ -158,6 +158,8 @@ class WriterClaimer:
     It claims the other records first, and one transactional record whenever it gets the `WriterSlot`.
     """
 
+    drained = False
+
     def __init__(self, slots: Slots, claimer: LeaseClaimer, writer: WriterSlot) -> None:
         self.writer = writer
         self._slots = slots
@@ -168,11 +170,6 @@ class WriterClaimer:
     def claimed_limited(self) -> bool:
         """Whether the last claim included jobs with a lock or a limit."""
         return self._claimer.claimed_limited
-
-    @property
-    def drained(self) -> bool:
-        """Always False, because transactional records are claimed one at a time."""
-        return False
 
     async def peek(self) -> Peek:
         """Poll for due records."""
