@@ -191,7 +191,7 @@ async def test_crashes_over_a_minute_apart_stop_nothing(
 def test_health_says_when_a_loop_is_late_or_fails() -> None:
     """contract: H1"""
     health = Health()
-    health.report_started()
+    health.status = "ok"
     beat = health.beat("claim:default")
     beat.ok(1.0)
     assert health.loops()[0] == "ok"

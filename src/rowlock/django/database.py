@@ -108,7 +108,7 @@ class DjangoDatabase(Database):
             conn = self.borrow()
             if self.installation is None and not self._has_own_url:
                 with qualifying(conn, self):
-                    self.remember_installation(migrations.verify(conn, self))
+                    self.installation = migrations.verify(conn, self)
             yield conn
 
     def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -84,18 +84,6 @@ class Database(SqlContext):
         self._lock = ProcessLock()
         self._forget()
 
-    def remember_installation(self, installation: str | None) -> None:
-        """Cache the installation id that was just read from the database."""
-        self.installation = installation
-
-    def use_telemetry_database(self, telemetry: Database | None) -> None:
-        """Store telemetry, events and the audit log in that database. None keeps them in this one."""
-        self.telemetry = telemetry
-
-    def reserve_for_handlers(self, slots: int) -> None:
-        """Reserve one connection of `pool` for each slot that runs transactional handlers."""
-        self.for_handlers = slots
-
     def __repr__(self) -> str:
         return f"Database({self.name!r}, {masked(str(self.url))!r})"
 

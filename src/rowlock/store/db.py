@@ -87,10 +87,6 @@ class SqlContext:
         """Whether tenant schemas use this database's connections."""
         return bool(self._tenants)
 
-    def become_tenant(self, database: str, tenant: str) -> None:
-        """Mark this context as the tenant schema `tenant` of `database`."""
-        self.declared_name, self.tenant = database, tenant
-
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""
         self._tenants.add(other)

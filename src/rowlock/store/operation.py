@@ -115,7 +115,7 @@ def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
     if not (yield Step(lambda conn: is_same_installation(conn, db))):
         try:  # the cached id is stale if the tables were recreated
             installation = yield Step(lambda conn: migrations.verify(conn, db), On.OUTSIDE_SNAPSHOT)
-            db.remember_installation(installation)
+            db.installation = installation
         except DBAPIError as error:
             # A SQLite file that isn't in WAL mode yet can't be read while the caller writes to it.
             if db.installation is None and db.dialect.errors.is_lock_timeout(error):

@@ -19,5 +19,5 @@ def attach_telemetry(databases: Mapping[str, Database]) -> Mapping[str, Database
     """Set each database's `telemetry` attribute to the separate telemetry database, if any. Return `databases`."""
     for db in databases.values():
         home = holder(databases, db.name)
-        db.use_telemetry_database(databases[home] if home != db.name else None)
+        db.telemetry = databases[home] if home != db.name else None
     return databases

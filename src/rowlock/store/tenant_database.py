@@ -35,7 +35,7 @@ class TenantDatabase(Database):
             schema=schema,
         )
         self._parent = parent
-        self.become_tenant(parent.name, schema)
+        self.declared_name, self.tenant = parent.name, schema
         parent.share_connections(self)
 
     def clone(self) -> Database:

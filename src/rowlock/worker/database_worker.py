@@ -282,7 +282,7 @@ class DatabaseWorker:
     def _freed(self) -> None:
         """Trigger a claim in every queue, because a lock or a limit was freed."""
         for producer, claimer in self._job_claimers.items():
-            claimer.expect_limited()
+            claimer.limited = True
             producer.call()
 
     def _health(self, service: str) -> ServiceHealth:

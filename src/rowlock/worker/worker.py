@@ -69,7 +69,7 @@ class Worker:
         }
         """The features' queues that are served, by database."""
         for name, need in needs_of(app, queues).items():
-            app.databases[name].reserve_for_handlers(need.slots)
+            app.databases[name].for_handlers = need.slots
         self._unprepared: dict[str, Preparation] = {}
         self.health = Health()
         self.failed_by: str | None = None
@@ -164,7 +164,7 @@ class Worker:
             for feature in features_of(self._app)
             for each in feature.worker_services(self._app, self._resources, outages)
         ]
-        self.health.report_started()
+        self.health.status = "ok"
         if self.failed_by is not None:  # the lifespan ended while the tables were checked
             on_stuck()
 
@@ -175,7 +175,7 @@ class Worker:
 
     async def finish(self) -> None:
         """Stop claiming, and wait until the running attempts finish or time out. Call `stop` next."""
-        self.health.report_draining()
+        self.health.status = "draining"
         await asyncio.gather(*(db_worker.finish() for db_worker in self.database_workers))
 
     async def stop(self, grace: float) -> bool:
@@ -278,7 +278,7 @@ class Worker:
         assert resources is not None
         until = monotonic() + grace
         resources.begin_shutdown()
-        self.health.report_draining()
+        self.health.status = "draining"
         try:
             # Records from claims still in flight are requeued immediately.
             claiming = [task for db_worker in self.database_workers for task in db_worker.drain()]
@@ -305,7 +305,7 @@ class Worker:
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)
             self._release_locks()
-            self.health.report_stopped()
+            self.health.status = "stopped"
         return drained
 
     async def _close(self, join_s: float) -> None:

@@ -82,10 +82,6 @@ class Scan:
         if self.refused > MAX_REFUSED:
             raise TableFailed from error
 
-    def reset_failures(self) -> None:
-        """Restart the count of consecutive failures, because a row was deleted."""
-        self.refused = 0
-
 
 class Sweep:
     """One retention sweep of a database. `databases` is used to find archives. `until` is a monotonic deadline."""
@@ -220,7 +216,7 @@ class Sweep:
                 break
             else:
                 if gone:
-                    scan.reset_failures()
+                    scan.refused = 0
                 return gone
         if not self._has_time():
             return 0

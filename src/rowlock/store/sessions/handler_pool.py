@@ -70,7 +70,7 @@ class Handlers:
                     await conn.run_sync(lambda _: transaction.begin())
             yield transaction
         except (asyncio.CancelledError, TimeoutError):
-            transaction.mark_dropped()
+            transaction.dropped = True
             raise
         finally:
             await self._end(transaction, conn, timeout_s)
@@ -89,7 +89,7 @@ class Handlers:
                 async with self.within(timeout_s):
                     await conn.run_sync(end)
             except TimeoutError:
-                transaction.mark_dropped()
+                transaction.dropped = True
         if transaction.dropped:
             transaction.forget()
             await engines.drop(conn)

@@ -239,10 +239,6 @@ class HandlerTransaction:
         if session is not None:
             session.expunge_all()
 
-    def mark_dropped(self) -> None:
-        """Mark the connection as unusable, because a query may still be in flight."""
-        self.dropped = True
-
     def cut_off(self) -> None:
         """Shut down the socket from another thread, so that a blocked query fails.
 

@@ -96,7 +96,7 @@ class TransactionalRun:
                     if attempt.ended is None:  # otherwise this is the handler's own GeneratorExit, re-raised
                         raise
                 if attempt.stop is not None:
-                    transaction.mark_dropped()
+                    transaction.dropped = True
                 settlements = self._committed_with()
                 if settlements and transaction.dropped:
                     # The handler finished despite being cancelled, but a statement may have been interrupted.

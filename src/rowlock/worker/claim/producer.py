@@ -191,10 +191,6 @@ class JobClaimer(LeaseClaimer):
         """Whether jobs with a lock or a limit may be able to start. Claims include them only then."""
         self._peek_at = monotonic() + PEEK_S
 
-    def expect_limited(self) -> None:
-        """Include jobs with a lock or a limit in the next claim."""
-        self.limited = True
-
     async def peek(self) -> Peek:
         """Poll for due records."""
         self._peek_at = monotonic() + PEEK_S

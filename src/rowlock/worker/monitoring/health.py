@@ -97,18 +97,6 @@ class Health:
         self._optional: set[str] = set()
         self.status: Status = "starting"
 
-    def report_started(self) -> None:
-        """Record that the worker claims jobs. From now on, a failing loop makes it unhealthy."""
-        self.status = "ok"
-
-    def report_draining(self) -> None:
-        """Record that the worker only finishes its running jobs."""
-        self.status = "draining"
-
-    def report_stopped(self) -> None:
-        """Record that the shutdown is complete."""
-        self.status = "stopped"
-
     def beat(self, name: str, within: float = IDLE_HEARTBEAT_S, *, optional: bool = False) -> Beat:
         """Return the heartbeat of the loop `name`, creating it on first use.
 

@@ -294,7 +294,7 @@ class _Live:
 
     def report_ready(self, what: str) -> None:
         if self._reporter is not None:
-            self._reporter.finish_startup()
+            self._reporter.is_ready = True
         if self.supervisor is not None:
             self.supervisor.report_ready(what, is_alone=self.worker is not None and self.worker.is_exclusive)
             return

@@ -65,7 +65,7 @@ async def prepare(
             )
         await _check_engines_match(db, installation)
         installations[installation] = db.name
-        db.remember_installation(installation)
+        db.installation = installation
     if idle:
         for db in databases:
             worker.restrict(db.name, [])
@@ -103,7 +103,7 @@ async def _prepare_tenant(app: AppView, db: Database, worker: Worker, dead: Coll
         installation = await bounded(db, db.aread(verify), FAIL_FAST_S)
     except NotMigrated:
         installation = await _installation(db, FAIL_FAST_S, automatic=_auto_migrate(app, db.declared_name))
-    db.remember_installation(installation)
+    db.installation = installation
     if dead:
         await bounded(db, db.arun(free, dead), FAIL_FAST_S)
     _warn(db, worker, sorted(await bounded(db, db.aread(paused), FAIL_FAST_S)))

@@ -153,7 +153,7 @@ class LockConnections:
         session = self._by_token.get(attempt.token)
         if session is not None and attempt.token in session.open:
             if attempt.lost:
-                session.record_loss()
+                session.lost = True
             self._attempt_finished(session, attempt)
 
     def _attempt_finished(self, session: Session, attempt: Attempt) -> None:

@@ -47,13 +47,9 @@ class Session:
         self.records = records
         self.open = {record.token for record in records}
 
-    def record_loss(self) -> None:
-        """Record that one of the attempts has lost its lock."""
-        self.lost = True
-
     def renew(self) -> Session:
         """Return a new `Session` on the same connection."""
-        self.held.forget_starts()
+        self.held.source = None
         return Session(self._threads, self.held)
 
     async def run(self, function: Callable[[], T]) -> T:
@@ -117,7 +113,7 @@ async def aworking(held: LockSession, handlers: Handlers, timeout_s: float) -> A
                     async with handlers.within(timeout_s):
                         await conn.run_sync(lambda _: context.__exit__(None, None, None))
                 except TimeoutError:  # keep the handler's outcome, and discard the connection
-                    held.prevent_reuse()
+                    held.broken = True
     finally:
         if held.must_close:
             await _discard(held)

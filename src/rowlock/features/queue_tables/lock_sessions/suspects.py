@@ -55,7 +55,7 @@ class Suspects:
         """
         held, connections, singly = session.held, self._connections, False
         while True:
-            held.forget_starts()
+            held.source = None
             skip, size = replace(self._skip(), suspects=Admit.ONE), 1 if singly else (self._slots.batch_size or 1)
             records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
             if not records or not self._enabled:
@@ -103,7 +103,7 @@ class Suspects:
 
     async def _log_starts(self, session: Session, records: Sequence[Claimed]) -> None:
         source = self._slots.queue
-        session.held.track_starts(source)
+        session.held.source = source
         if not session.held.form.counted:  # with advisory locks, the row's `attempt` counts its starts
             await self._health.query(
                 self._slots.db.arun(start_log.record_starts, source, [each.id for each in records])
@@ -117,7 +117,7 @@ class Suspects:
             )
             for each in records
         ]
-        session.held.track_starts(self._slots.queue)
+        session.held.source = self._slots.queue
         await self._connections.finish(session, dead)
         log.warning(
             "queue %r: gave up %d rows, because each of their attempts ended with a crash of the process or a lost "

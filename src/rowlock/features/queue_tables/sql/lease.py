@@ -75,7 +75,7 @@ class LeasedRows:
                 nonce = nonce[: getattr(self._token.type, "length", None)]
                 changes[self._token] = _as_token(self._token, nonce)
             ids = [row.rl_id for row in rows]
-            self.queue.note_claiming(ids)
+            self.queue.claiming_ids = ids
             changes |= settle.claim_changes(self.queue)
             conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
         records = [claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows]

@@ -59,18 +59,6 @@ class LockSession(HandlerTransaction):
         self._users = 0
         self._given_up = False
 
-    def track_starts(self, source: str) -> None:
-        """Make settlements update `start_log`."""
-        self.source = source
-
-    def forget_starts(self) -> None:
-        """Stop tracking the previous claim's starts."""
-        self.source = None
-
-    def prevent_reuse(self) -> None:
-        """Have the connection closed instead of reused, because its state is unknown."""
-        self.broken = True
-
     def pop_session_id(self) -> Any:
         """Return and clear the server's session id. Return None if the server has closed the connection."""
         session_id, self.session_id = self.session_id, None

@@ -90,7 +90,7 @@ def claimed(
 ) -> list[Claimed]:
     """Call `take`, and return the claimed records. If the table rejects an update, find that row and skip it."""
     while True:
-        queue.note_claiming(())
+        queue.claiming_ids = ()
         try:
             return take(limit, queue.without_refused(skip))
         except DBAPIError as error:

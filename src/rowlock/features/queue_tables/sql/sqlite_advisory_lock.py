@@ -51,7 +51,7 @@ class ProcessLockedRows:
             changes = settle.claim_changes(self.queue)
             if rows and changes:
                 ids = [row.rl_id for row in rows]
-                self.queue.note_claiming(ids)
+                self.queue.claiming_ids = ids
                 conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
         now = database_now(conn, db)
         records = [

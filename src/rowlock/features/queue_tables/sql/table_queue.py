@@ -66,10 +66,6 @@ class TableQueue:
         self.claiming_ids: Sequence[Any] = ()
         """The ids of the rows that the current claim is updating."""
 
-    def note_claiming(self, ids: Sequence[Any]) -> None:
-        """Remember the rows that a claim is about to update, so that an error can be traced to one of them."""
-        self.claiming_ids = ids
-
     def column(self, role: str) -> Column[Any] | None:
         """Return the column that plays `role`, or None."""
         return self._roles.get(role)

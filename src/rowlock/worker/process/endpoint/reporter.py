@@ -32,10 +32,6 @@ class Reporter:
         self._metrics = metrics
         self._backlog = Backlog(app)
 
-    def finish_startup(self) -> None:
-        """Stop reporting the status "starting"."""
-        self.is_ready = True
-
     def report(self, *, with_backlog: bool = True) -> Report:
         """Return the report. `with_backlog` adds queue sizes, which only one supervised process should query."""
         health = self._health()
