@@ -7,9 +7,9 @@ import logging
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from enum import Enum
 from pathlib import Path
@@ -501,3 +501,21 @@ def test_a_schema_that_is_dropped_and_created_again_is_served(make_app: MakeApp,
         make_app()
         run_job()
     assert seen == ["a", "a"]
+
+
+# contract: V4 K6
+@POSTGRESQL
+async def test_the_lifespan_can_enqueue_in_a_new_schema(
+    app_factory: MakeApp, names: list[str], database: Database
+) -> None:
+    @asynccontextmanager
+    async def lifespan() -> AsyncIterator[None]:
+        await record.using(schema=names[0]).aenqueue()
+        yield
+
+    settings = {"database": {"default": {"url": database.url, "schemas": names}}}
+    app = app_factory(migrate=False, settings=settings, max_attempts=1, timeout=60, lifespan=lifespan)
+    record, seen = recorder(app)
+    async with app.worker():
+        await wait_until_async(lambda: seen == names[:1])
+    await app.aclose()

@@ -66,6 +66,7 @@ async def prepare(
         await _check_engines_match(db, installation)
         installations[installation] = db.name
         db.installation = installation
+    await _prepare_tenants(app, worker, dead)  # before the lifespan, which may enqueue there
     if idle:
         for db in databases:
             worker.restrict(db.name, [])
@@ -74,7 +75,6 @@ async def prepare(
     for db in databases:
         queues = await _retry_while_unavailable(partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))
-    await _prepare_tenants(app, worker, dead)
 
 
 async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) -> None:
