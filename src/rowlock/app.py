@@ -13,7 +13,6 @@ from contextlib import (
 )
 from dataclasses import dataclass, field, replace
 from os import PathLike
-from pathlib import Path
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
@@ -55,7 +54,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
-from rowlock.model.settings.settings import DEFAULT_FILE, Settings
+from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store import migrations
@@ -152,9 +151,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """The APP that the command line loaded, for example "shop:create_app()"."""
         if type(strict) is not bool:
             raise DeclarationError(f"App: strict is {shown(strict)}; give True or False")
-        if settings is None and Path(DEFAULT_FILE).exists():
-            settings = DEFAULT_FILE
-        loaded = Settings.load(settings).with_errors(errors)
+        loaded = Settings.load(default_file() if settings is None else settings).with_errors(errors)
         if strict:
             loaded = loaded.with_strict()
         self._parts = Parts(loaded, self._configure(url_or_engine, databases, loaded))

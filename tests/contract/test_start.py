@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -134,3 +135,36 @@ async def test_a_busy_process_does_not_blame_the_database(app: App, ping: Any, m
     async with app.worker():
         assert ping.enqueue().created
     await app.aclose()
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs POSIX links and permissions")
+def test_a_settings_file_that_links_to_nothing_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: M1
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "config").mkdir()
+    (tmp_path / "config/setting.json").symlink_to(tmp_path / "not-mounted.json")
+    with pytest.raises(SettingsError, match=r"config/setting\.json can't be read"):
+        App()
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs POSIX links and permissions")
+@pytest.mark.parametrize("closed", [".", "config"])
+def test_a_directory_without_permission(tmp_path: Path, closed: str) -> None:
+    # contract: M1 (for example, after `sudo -u www` in another user's home)
+    (tmp_path / "config").mkdir()
+    user, before = os.geteuid(), Path.cwd()
+    App(settings={})  # import everything first, because the other user may not be allowed to
+    tmp_path.chmod(0o755)
+    os.chdir(tmp_path)
+    (tmp_path / closed).chmod(0)
+    try:
+        os.seteuid(user or 65_534)  # permissions don't apply to root
+        if closed == ".":
+            assert App().settings.file is None
+        else:
+            with pytest.raises(SettingsError, match=r"config/setting\.json can't be read: Permission denied"):
+                App()
+    finally:
+        os.seteuid(user)
+        (tmp_path / closed).chmod(0o700)
+        os.chdir(before)

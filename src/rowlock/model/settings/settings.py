@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
@@ -254,6 +255,17 @@ def _plain(value: object) -> Any:
     if isinstance(value, Mapping):
         return {name: _plain(item) for name, item in cast("Mapping[str, object]", value).items()}
     return value
+
+
+def default_file() -> str | None:
+    """Return `DEFAULT_FILE`, or None if it isn't there. A file that can't be read counts, so that loading it fails."""
+    try:
+        os.lstat(DEFAULT_FILE)
+    except PermissionError:  # a working directory that this user can't enter isn't the program's own
+        return DEFAULT_FILE if os.path.lexists(os.curdir) else None
+    except OSError:
+        return None
+    return DEFAULT_FILE
 
 
 def _read(source: object, origin: str) -> Settings:

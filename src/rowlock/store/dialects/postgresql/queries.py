@@ -248,8 +248,8 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
 
 AND_NOTIFY = """,
   (SELECT count(pg_notify(:channel, name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name)"""
-NOTIFY_QUEUE = "SELECT pg_notify(:channel, :queue)"
 """An extra RETURNING expression that sends NOTIFY once per queue if any row was inserted."""
+NOTIFY_QUEUE = "SELECT pg_notify(:channel, :queue)"
 
 
 def _limited(value: Mapping[str, str]) -> tuple[str, str]:
