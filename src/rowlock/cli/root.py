@@ -7,21 +7,19 @@ from typing import Annotated, Any
 
 import typer
 
-from rowlock.cli import bulk, limits, queues, records
+from rowlock.cli import batches, bulk, limits, queues, records, schedules
 from rowlock.cli.audit import audit
 from rowlock.cli.check import check
 from rowlock.cli.demo import demo
 from rowlock.cli.health import health
 from rowlock.cli.migrate import migrate
 from rowlock.cli.options import unwrapped
+from rowlock.cli.retention import retention
 from rowlock.cli.run import run
 from rowlock.cli.settings import settings
 from rowlock.cli.status import status
 from rowlock.cli.web import web
 from rowlock.cli.workers import workers
-from rowlock.features.batches import commands as batches
-from rowlock.features.retention.commands import retention
-from rowlock.features.schedules import commands as schedules
 
 
 def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
