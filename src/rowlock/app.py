@@ -47,6 +47,7 @@ from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.schedules.declarations import DeclaredSchedules
 from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions, When
+from rowlock.model.access import Authorize
 from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
@@ -64,7 +65,6 @@ from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
 from rowlock.store.targets import Target
 from rowlock.store.tenant_database import tenant_name
-from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
@@ -72,7 +72,19 @@ from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Meter, Metric
-from rowlock.worker.process import serve
+
+
+def _embedded(app: App, *, queues: Collection[str] | None) -> AbstractAsyncContextManager[object]:
+    # Import the worker on first use, here and below. A process that only enqueues doesn't need it.
+    from rowlock.worker.process import serve
+
+    return serve.embedded(app, queues=queues)
+
+
+def _in_thread(app: App, *, queues: Collection[str] | None) -> AbstractContextManager[None]:
+    from rowlock.worker.process import serve
+
+    return serve.in_thread(app, queues=queues)
 
 
 @asynccontextmanager
@@ -96,8 +108,8 @@ class Parts:
     databases: Databases
     meter: Meter = field(default_factory=Meter)
     """Counts enqueues and attempts."""
-    worker: Callable[..., AbstractAsyncContextManager[object]] = serve.embedded
-    worker_thread: Callable[..., AbstractContextManager[None]] = serve.in_thread
+    worker: Callable[..., AbstractAsyncContextManager[object]] = _embedded
+    worker_thread: Callable[..., AbstractContextManager[None]] = _in_thread
     lifespan: Callable[[App], AbstractAsyncContextManager[None]] = _worker_until_the_end
 
 
@@ -686,6 +698,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Can be called from any thread and from a handler.
         """
+        from rowlock.worker.process import serve
+
         serve.stop(self)
 
     def dashboard(self, *, authorize: Authorize | None = None) -> Callable[..., Awaitable[None]]:
@@ -727,6 +741,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Uses no database and can be called from any thread, so it works while a handler blocks the event loop.
         """
+        from rowlock.worker.process import serve
+
         return serve.health(self)
 
     def metrics(self) -> dict[str, Metric]:
@@ -734,4 +750,6 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Counters only go up while the process lives. Uses no database and can be called from any thread.
         """
+        from rowlock.worker.process import serve
+
         return serve.metrics(self)

@@ -18,6 +18,7 @@ from rowlock.features.retention.lifecycle import Retention as Retention
 from rowlock.features.retention.lifecycle import Ttl as Ttl
 from rowlock.features.schedules.cron import Cron as Cron
 from rowlock.features.schedules.every import Every as Every
+from rowlock.model.access import Access as Access
 from rowlock.model.backoff import Backoff as Backoff
 from rowlock.model.batches import Batch as Batch
 from rowlock.model.context import Context as Context
@@ -36,6 +37,5 @@ from rowlock.model.payload.model_id import Secret as Secret
 from rowlock.model.settings.settings import Settings as Settings
 from rowlock.model.settlement import State as State
 from rowlock.store.admin.records import JobRecord as JobRecord
-from rowlock.web.access import Access as Access
 from rowlock.worker.attempts.stray_tasks import current_context as current_context
 from rowlock.worker.monitoring.events import Event as Event

@@ -28,7 +28,7 @@ from rowlock.errors import (
     StartRefused,
     UnsupportedDatabase,
 )
-from rowlock.features.queue_tables.feature import slots_of_subscription
+from rowlock.features.queue_tables.model.subscription import slots_of_subscription
 from rowlock.testing.routing import other_parts
 from rowlock.worker.registry import queues_of
 
@@ -383,7 +383,7 @@ def test_subscription_slots_are_configured_like_queue_slots() -> None:
     @app.subscribe(QueueTable(table, id="id", claim=AdvisoryLock("mail")))
     def send() -> None: ...
 
-    assert slots_of_subscription(app, send) == 2
+    assert slots_of_subscription(app.settings, send) == 2
     assert queues_of(app) == {"default": ["billing", "default"]}  # and no queue of jobs named mail
     assert queues_of(app, ["mail"]) == {"default": []}
     with pytest.raises(StartRefused, match=r"queue 'post' isn't served .* are billing, default, mail"):

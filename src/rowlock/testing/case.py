@@ -16,7 +16,7 @@ from rowlock.admin.records import StoredJobs
 from rowlock.app import App
 from rowlock.databases import in_current_schema, pick
 from rowlock.errors import DeclarationError, KitError, KitValueError, MissingDriver
-from rowlock.features.queue_tables.feature import TableConsumer
+from rowlock.features.queue_tables.consumer import TableConsumer
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules.changes import register
 from rowlock.features.schedules.operations import Schedules

@@ -1,18 +1,21 @@
-"""The pytest plugin: the fixture `rowlock_test`, the setting `rowlock_app` and the marker `rowlock`."""
+"""The pytest plugin: the fixture `rowlock_test`, the setting `rowlock_app` and the marker `rowlock`.
+
+Every run of pytest loads this module, so it imports the rest of Rowlock only when a fixture is used.
+"""
 
 from __future__ import annotations
 
 import importlib
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from rowlock.app import App
-from rowlock.testing import routing, servers
-from rowlock.testing.case import TestApp
-from rowlock.worker.app_reference import AppReference
+if TYPE_CHECKING:
+    from rowlock.app import App
+    from rowlock.testing.case import TestApp
 
 MARKER = (
     "rowlock(server, *, now, leases, allow_failures): give rowlock_test a database on a server (postgresql, mariadb, "
@@ -35,6 +38,10 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Fail the test for unchecked handler failures. Raising in fixture teardown would report a pass plus an error."""
     __tracebackhide__ = True
+    if "rowlock.testing.case" not in sys.modules:  # so no fixture is a test case
+        return (yield)
+    from rowlock.testing.case import TestApp
+
     cases = [each for each in getattr(item, "funcargs", dict[str, Any]()).values() if isinstance(each, TestApp)]
     try:
         result = yield
@@ -68,6 +75,8 @@ def rowlock_app(pytestconfig: pytest.Config) -> App:
 @pytest.fixture
 def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[TestApp]:
     """A test case: see `rowlock.testing.TestApp`."""
+    from rowlock.testing.case import TestApp
+
     marker: pytest.Mark | None = request.node.get_closest_marker("rowlock")  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # untyped in pytest
     options = dict[str, Any]() if marker is None else dict(marker.kwargs)
     servers_named = () if marker is None else marker.args
@@ -82,6 +91,9 @@ def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[T
 
 def load(named: str) -> App:
     """Return the application that `module:name` names. Raises `pytest.UsageError`."""
+    from rowlock.app import App
+    from rowlock.worker.app_reference import AppReference
+
     reference = AppReference.parse(named) or AppReference(named)
     module = reference.module
     wrong = f"rowlock_app = {named!r} in the settings of pytest"
@@ -102,6 +114,8 @@ def load(named: str) -> App:
 
 def _engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app: App) -> dict[str, Any]:
     """Create a temporary database for each configured one. Skip the test if there is no server."""
+    from rowlock.testing import routing, servers
+
     engines: dict[str, Any] = {}
     try:
         for name in routing.names_of(app):

@@ -23,11 +23,11 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rowlock.errors import DeclarationError
+from rowlock.model.access import Access, Authorize
 from rowlock.model.durations import about
 from rowlock.model.error_text import frames_of, innermost_frame
 from rowlock.store.admin import forms
 from rowlock.web import words
-from rowlock.web.access import Access, Authorize
 from rowlock.web.errors import check_request, report
 from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import PageContext, Views

@@ -19,10 +19,10 @@ from rowlock.admin.records import StoredJobs
 from rowlock.admin.workers import Workers
 from rowlock.databases import pick
 from rowlock.features.schedules.operations import Schedules
+from rowlock.model.access import Access
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import total
 from rowlock.store.database import Database
-from rowlock.web.access import Access
 from rowlock.web.guards import TOKEN, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rowlock.model.access import Access
 from rowlock.store.admin.explain import HIDDEN, Explanation, Reason
 from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.failed_attempts import FailedAttempt
-from rowlock.web.access import Access
 
 
 def visible_record(access: Access, record: JobRecord) -> JobRecord:

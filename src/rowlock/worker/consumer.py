@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
-from rowlock.worker.background_service import Service
-from rowlock.worker.claim.producer import Producer
-from rowlock.worker.claim.transaction_slots import TransactionSlots
 from rowlock.worker.feature import Feature
-from rowlock.worker.lease_renewer import RenewalService
-from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.resources import WorkerResources
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
+    from rowlock.worker.claim.producer import Producer
+    from rowlock.worker.claim.transaction_slots import TransactionSlots
+    from rowlock.worker.lease_renewer import RenewalService
+    from rowlock.worker.monitoring.outage import ServiceHealth
+    from rowlock.worker.resources import WorkerResources
 
 
 class ConsumerServices(NamedTuple):

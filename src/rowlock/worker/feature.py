@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
@@ -16,11 +16,13 @@ from rowlock.store.admin.counts import Count
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import AppView
-from rowlock.worker.background_service import Service
 from rowlock.worker.findings import Finding
-from rowlock.worker.job_hooks import JobHooks
-from rowlock.worker.monitoring.outage import Outage, ServiceHealth
-from rowlock.worker.resources import WorkerResources
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
+    from rowlock.worker.job_hooks import JobHooks
+    from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+    from rowlock.worker.resources import WorkerResources
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Table
 from sqlalchemy.engine import Connection
@@ -13,7 +13,6 @@ from typing_extensions import override
 from rowlock.errors import WrongDatabase
 from rowlock.features.batches import sql
 from rowlock.features.batches.callbacks import ROW_FORMAT
-from rowlock.features.batches.finalizer import BatchFinalizer
 from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
@@ -21,8 +20,10 @@ from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, Requests
 from rowlock.store.types import Claimed
-from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
 
 
 class BatchesFeature(Feature):
@@ -67,6 +68,8 @@ class BatchesFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        from rowlock.features.batches.finalizer import BatchFinalizer
+
         finalizer = BatchFinalizer(
             context.db,
             context.health("batches"),

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import Status
-from rowlock.features.debounce.debouncer import Debouncer
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import applied_to, last_call
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import EnqueueWrites, Requests
-from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
 
 
 class DebounceFeature(Feature):
@@ -35,6 +37,8 @@ class DebounceFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        from rowlock.features.debounce.debouncer import Debouncer
+
         debouncer = Debouncer(context)
         context.hooks.after_settlement.append(debouncer.settled)
         return [debouncer]

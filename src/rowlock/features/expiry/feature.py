@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from rowlock.features.expiry.expirer import Expirer
-from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
 
 
 class ExpiryFeature(Feature):
@@ -18,4 +20,6 @@ class ExpiryFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        from rowlock.features.expiry.expirer import Expirer
+
         return [Expirer(context)]

@@ -2,34 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, cast
 
-from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks, subscription_findings
-from rowlock.features.queue_tables.handler import RowRegistry
-from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, is_held
-from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.features.queue_tables.single_process import SingleProcessLock
-from rowlock.features.queue_tables.sql import startup_check
-from rowlock.features.queue_tables.sql.counts import count_rows
-from rowlock.features.queue_tables.sql.local_keys import LocalKeys
-from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.features.queue_tables.worker import SubscriptionWorker
+from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
-from rowlock.worker.claim.transaction_slots import TransactionSlots
-from rowlock.worker.consumer import Consumer, ConsumerFeature, ConsumerServices
+from rowlock.worker.consumer import Consumer, ConsumerFeature
 from rowlock.worker.feature import ConsumedTable
 from rowlock.worker.findings import Finding
-from rowlock.worker.lease_renewer import RenewalService
-from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.resources import WorkerResources
-from rowlock.worker.timeouts import bounded
 
 
 class QueueTablesFeature(ConsumerFeature):
@@ -39,6 +23,8 @@ class QueueTablesFeature(ConsumerFeature):
 
     @override
     def check(self, app: AppView) -> Iterator[Finding]:
+        from rowlock.features.queue_tables.checks import subscription_findings
+
         for each in subscriptions_of(app):
             for code, message in subscription_findings(app, each):
                 yield Finding(each.file, each.line, code, message)
@@ -46,7 +32,9 @@ class QueueTablesFeature(ConsumerFeature):
     @override
     def consumed_tables(self, app: AppView) -> Iterator[ConsumedTable]:
         for each in subscriptions_of(app):
-            slots = slots_of_subscription(app, each)
+            from rowlock.features.queue_tables.sql.counts import count_rows
+
+            slots = slots_of_subscription(app.settings, each)
             yield ConsumedTable(
                 each.name,
                 each.database,
@@ -59,6 +47,8 @@ class QueueTablesFeature(ConsumerFeature):
 
     @override
     def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
+        from rowlock.features.queue_tables.consumer import TableConsumer
+
         served = [
             each
             for each in subscriptions_of(app)
@@ -72,92 +62,5 @@ def subscriptions_of(app: AppView) -> Sequence[Subscription[Any]]:
     return cast("Any", app).subscriptions
 
 
-def slots_of_subscription(app: AppView, subscription: Subscription[Any]) -> int:
-    """Return the subscription's concurrency per process."""
-    return subscription.workers or app.settings.workers_for(subscription.name)
-
-
 def _finding(subscription: Subscription[Any], code: str, message: str) -> Finding:
     return Finding(subscription.file, subscription.line, code, f"{subscription.where}: {message}")
-
-
-class TableConsumer(Consumer):
-    """The subscriptions that one worker serves in one database."""
-
-    def __init__(
-        self, app: AppView, db: Database, subscriptions: Sequence[Subscription[Any]], *, largest_lease: bool
-    ) -> None:
-        self._app = app
-        self._db = db
-        self._subscriptions = subscriptions
-        self._largest_lease = largest_lease
-        self._lock = SingleProcessLock(
-            db, [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
-        )
-
-    @property
-    @override
-    def slots(self) -> Mapping[str, int]:
-        return {each.name: slots_of_subscription(self._app, each) for each in self._subscriptions}
-
-    @property
-    @override
-    def connections(self) -> Mapping[str, int]:
-        return {
-            f"subscription {each.name!r}": slots_of_subscription(self._app, each)
-            for each in self._subscriptions
-            if each.transactional or (self._db.holds_by_session and is_held(each.table.claim))
-        }
-
-    @property
-    @override
-    def warnings(self) -> Sequence[str]:
-        return [warning for each in self._subscriptions for warning in each.startup_warnings()]
-
-    @property
-    @override
-    def is_exclusive(self) -> bool:
-        return self._lock.is_needed
-
-    @override
-    async def prepare(self) -> None:
-        await refuse_useless_locks(self._app, self._db, self._subscriptions)
-        for each in self._subscriptions:
-            await bounded(self._db, self._db.arun(_prepare_table, self._rows(each)), TRY_S)
-
-    @override
-    def acquire(self) -> None:
-        self._lock.acquire()
-
-    @override
-    def release(self) -> None:
-        self._lock.release()
-
-    @override
-    def services(
-        self,
-        slots: Mapping[str, int],
-        resources: WorkerResources,
-        transactions: TransactionSlots,
-        health: Callable[[str], ServiceHealth],
-    ) -> ConsumerServices:
-        keys = LocalKeys()
-        workers = [
-            SubscriptionWorker(resources, self._rows(each), transactions, health, keys, slots[each.name])
-            for each in self._subscriptions
-        ]
-        renewal: list[RenewalService] = [each.renewal for each in workers if each.renewal is not None]
-        if monitored := [each.monitored for each in workers if each.monitored is not None]:
-            renewal.append(SessionMonitor(self._db, health("sessions"), monitored))
-        return ConsumerServices(
-            producers=[each.producer for each in workers],
-            maintenance=[each.exhausted for each in workers if each.exhausted is not None],
-            renewal=renewal,
-        )
-
-    def _rows(self, subscription: Subscription[Any]) -> RowRegistry:
-        return RowRegistry(self._db, subscription, self._app.settings, largest_lease=self._largest_lease)
-
-
-def _prepare_table(conn: Connection, db: Database, rows: RowRegistry) -> None:
-    startup_check.prepare(conn, db, TableQueue(db, rows.subscription, rows.timing))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
@@ -15,9 +15,11 @@ from rowlock.model.job import Job
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry
-from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.findings import Finding
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
 
 
 class ResultsFeature(Feature):

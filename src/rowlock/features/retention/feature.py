@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
 from rowlock.features.retention.registry import lifecycles_of
-from rowlock.features.retention.sweeper import sweepers
 from rowlock.store import schema
 from rowlock.worker.application import AppView
-from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, consumed_tables
 from rowlock.worker.findings import Finding
-from rowlock.worker.monitoring.outage import Outage
-from rowlock.worker.resources import WorkerResources
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
+    from rowlock.worker.monitoring.outage import Outage
+    from rowlock.worker.resources import WorkerResources
 
 
 class RetentionFeature(Feature):
@@ -38,4 +40,6 @@ class RetentionFeature(Feature):
     def worker_services(
         self, app: AppView, resources: WorkerResources, outages: Mapping[str, Outage]
     ) -> Sequence[Service]:
+        from rowlock.features.retention.sweeper import sweepers
+
         return sweepers(app, resources, outages)

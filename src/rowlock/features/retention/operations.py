@@ -6,7 +6,7 @@ from rowlock.databases import pick_all
 from rowlock.features.retention.plan import plan
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
-from rowlock.features.retention.sweeper import EVERY
+from rowlock.features.retention.sweep_lease import EVERY
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView

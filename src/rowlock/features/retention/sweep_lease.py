@@ -20,6 +20,8 @@ from rowlock.store.db import database_now
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
+EVERY = timedelta(hours=1)
+"""The time between two sweeps."""
 LEASE = timedelta(minutes=2)
 """The length of the lease, which each batch renews. If a sweeper is killed, the others wait until it ends."""
 NAME = "sweep"

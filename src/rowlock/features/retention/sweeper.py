@@ -15,7 +15,7 @@ from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sql import reclaim
 from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
-from rowlock.features.retention.sweep_lease import SweepLeaseLost, peek, release, take
+from rowlock.features.retention.sweep_lease import EVERY, SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from rowlock.worker.application import AppView
     from rowlock.worker.resources import WorkerResources
 
-EVERY = timedelta(hours=1)
 FIRST_S = 60.0
 """The seconds between the worker's start and its first sweep."""
 LONGEST_PAUSE_S = 300.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
@@ -11,14 +12,15 @@ from typing_extensions import override
 from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import Definition, declared_schedules
 from rowlock.features.schedules.resolver import NAME_TAKEN, NAME_TAKEN_ADVICE, is_name_taken
-from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.features.schedules.sql import ROW_FORMAT, Row
 from rowlock.model.problems import Problem
 from rowlock.store import schema
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
-from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
 
 
 class SchedulesFeature(Feature):
@@ -41,6 +43,8 @@ class SchedulesFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        from rowlock.features.schedules.scheduler import Scheduler
+
         return [Scheduler(context)] if context.jobs else ()
 
 

@@ -32,6 +32,7 @@ from rowlock.features.queue_tables.model.values import text_of
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import MILLISECOND
 from rowlock.model.job_options import LEASE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
+from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import names_around, plain_type, require_function
 from rowlock.model.source_location import local_names, site_of, site_of_function
 from rowlock.model.validation import Options, check_int, check_span
@@ -166,6 +167,11 @@ class Subscription(Generic[H]):
     def _row(self, value: object, columns: Mapping[str, object], what: str) -> Insert:
         encode = None if self._codec is None else self._codec.encode
         return insertion(self.table, self.group, encode, value, columns, what=what)
+
+
+def slots_of_subscription(settings: Settings, subscription: Subscription[Any]) -> int:
+    """Return the subscription's concurrency per process."""
+    return subscription.workers or settings.workers_for(subscription.name)
 
 
 def subscription(
