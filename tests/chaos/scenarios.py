@@ -60,7 +60,7 @@ def cancel(p: Producer) -> None:
         p.log.write("cancel", item=running.id, **_call(p.app.jobs.cancel, ids[1]))
         p.log.write("cancel", item=waiting.id, **(call := _call(p.app.jobs.cancel, ids[0])))
         if call["answer"] == "cancelled" and p.random.random() < 0.4:
-            p.log.write("requeue", item=waiting.id, **_call(lambda: p.app.jobs.restore(ids[0]).count))
+            p.log.write("requeue", item=waiting.id, **_call(lambda: p.app.jobs.replay(ids[0]).count))
 
 
 def replay(p: Producer) -> None:

@@ -44,13 +44,13 @@ def test_each_action_is_one_row_with_its_target(app: App, table: JobTable) -> No
     before = table.now()
     app.jobs.replay(first, by="Zoë")
     app.jobs.purge(second)
-    app.jobs.release(job="a", category="unknown_job", by="cron")
+    app.jobs.replay(job="a", category="unknown_job", by="cron", runnable=True)
     assert told(app) == [
-        ("release", {"job": "a", "category": "unknown_job"}, 1, "cron"),
+        ("replay", {"job": "a", "category": "unknown_job"}, 1, "cron"),
         ("purge", {"id": second}, 1, None),
         ("replay", {"id": first}, 1, "Zoë"),
     ]
-    assert told(app, action="replay") == told(app, by="Zoë") == told(app, limit=3)[2:]
+    assert told(app, action="replay")[1:] == told(app, by="Zoë") == told(app, limit=3)[2:]
     assert all(before <= each.at <= table.now() for each in app.audit.list().items)
     assert table.row(blocked[0]).state == "pending"
 
@@ -72,12 +72,12 @@ def test_an_action_over_many_transactions_is_one_row(app: App, table: JobTable) 
 
 
 @pytest.mark.parametrize(
-    ("what", "state"), [("replay", "dead"), ("purge", "dead"), ("release", "blocked"), ("cancel", "pending")]
+    ("what", "state"), [("replay", "dead"), ("purge", "dead"), ("replay", "blocked"), ("cancel", "pending")]
 )
 def test_an_interrupted_action_audits_its_completed_part(app: App, table: JobTable, what: str, state: str) -> None:
     # contract: O2, O3, O4, O6: what is many is done in bounded transactions
     known = {"fingerprint": app.declared_jobs["a"]._parameters.fingerprint, "error_category": "unknown_job"}
-    ids = table.dead(450, state=state, **(known if what == "release" else {}))
+    ids = table.dead(450, state=state, **(known if state == "blocked" else {}))
     writes: list[str] = []
 
     def third(statement: str) -> bool:
@@ -86,7 +86,7 @@ def test_an_interrupted_action_audits_its_completed_part(app: App, table: JobTab
         return len(writes) == 3
 
     with failing(sa.Engine, third, lambda: RuntimeError("cut off"), 1), pytest.raises(RuntimeError, match="cut off"):
-        getattr(app.jobs, what)(queue="default")
+        getattr(app.jobs, what)(queue="default", **({"runnable": True} if state == "blocked" else {}))
     assert [row.id for row in table.rows() if row.state == state] == ids[400:]
     assert told(app) == [(what, {"queue": "default"}, 400, None)]
 
@@ -149,10 +149,8 @@ def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
         for word in (
             "replay",
             "purge",
-            "release",
             "cancel",
             "run_now",
-            "restore",
             "rerun",
             "pause",
             "resume",

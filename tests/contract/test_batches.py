@@ -169,7 +169,7 @@ def test_a_blocked_record_keeps_its_batch_open_and_reports_it(case: TestApp, wor
     case.drain()
     assert work.ends == []
     why = case.jobs.explain(record)
-    assert why.sentence.endswith(f"until it is released, replayed or purged, it keeps batch {batch.id} open")
+    assert why.sentence.endswith(f"until it is replayed or purged, it keeps batch {batch.id} open")
     assert why.facts["keeps_open"] == [batch.id]
     status = case.app.batches.get(batch.id)
     assert (status.blocked, status.waits_for) == (1, record)

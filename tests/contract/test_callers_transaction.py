@@ -60,7 +60,7 @@ class Shop:
         app.schedules.pause("changed")
         app.schedules.pause("removed")
         app.schedules.put("stored", ping, "@daily")
-        pending, dead, blocked, cancelled, succeeded = (each.id for each in ping.enqueue_many([None] * 5))
+        pending, dead, succeeded = (each.id for each in ping.enqueue_many([None] * 3))
         scheduled = ping.using(delay="1h").enqueue().id
         with engine.begin() as conn:
             conn.execute(
@@ -73,8 +73,6 @@ class Shop:
             )
             for id, state, category in (
                 (dead, "dead", "failed"),
-                (blocked, "blocked", "unknown_job"),
-                (cancelled, "cancelled", "cancelled"),
                 (succeeded, "succeeded", None),
             ):
                 ended = {"state": state, "error_category": category, "finished_at": schema.job.c.created_at}
@@ -92,9 +90,7 @@ class Shop:
             "app.jobs.replay": given(dead),
             "app.jobs.purge": given(dead),
             "app.jobs.run_now": given(scheduled),
-            "app.jobs.restore": given(cancelled),
             "app.jobs.rerun": given(succeeded),
-            "app.jobs.release": given(blocked),
             "app.schedules.put": given("new", ping, "@daily"),
             "app.schedules.delete": given("stored"),
             "app.schedules.accept": given("changed"),

@@ -107,7 +107,8 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
     assert "no job has the id 9999" in cli(*records, "9999").sentence
     for wrong in ((), ("1", "--queue", "a"), ("1", "--limit", "3"), ("--older-than", "soon", "-y")):
         assert cli(*records, *wrong).sentence
-    assert "only dead or blocked ones" in cli(*records, "--state", "pending").sentence
+    allowed = "dead or blocked or cancelled" if done == "replayed" else "dead or blocked"
+    assert f"only {allowed} ones" in cli(*records, "--state", "pending").sentence
     found = cli("audit", "--json").json["items"]
     assert [(entry["action"], entry["count"], entry["by"]) for entry in found] == [
         (command, 1, None),
@@ -117,7 +118,7 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
     assert found[1]["detail"] == {"state": "dead", "job": "a", "queue": "a", "older_than": 0.0}
 
 
-@pytest.mark.parametrize("command", ["replay", "purge", "release", "cancel"])
+@pytest.mark.parametrize("command", ["replay", "purge", "cancel"])
 def test_no_confirmation_is_asked_when_nothing_matches(
     cli: Cli, table: JobTable, command: str
 ) -> None:  # contract: O2, O3, O4
@@ -127,7 +128,7 @@ def test_no_confirmation_is_asked_when_nothing_matches(
     assert cli("jobs", command, "--job", "a", "--json").json == {"count": 0, "conflicts": 0, "dry_run": False}
 
 
-@pytest.mark.parametrize("command", ["replay", "purge", "release", "cancel"])
+@pytest.mark.parametrize("command", ["replay", "purge", "cancel"])
 def test_a_command_takes_both_an_id_and_an_application(
     cli: Cli, table: JobTable, folder_without: None, command: str
 ) -> None:  # contract: O2, Z1

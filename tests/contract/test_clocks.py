@@ -290,7 +290,7 @@ async def test_every_path_writes_fixed_width_timestamps(app_factory: AppFactory,
         for each in [*made, corrupt, stranger, exhausted, expired]:
             await live.ended(each)
         live.change(stranger, job=ends.name)
-        assert live.app.jobs.release(stranger.id).count == 1
+        assert live.app.jobs.replay(stranger.id, runnable=True).count == 1
         await live.ended(stranger)
     wide = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{6}")
     engine, seen = sa.create_engine(database.sync_url), 0

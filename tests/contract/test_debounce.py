@@ -225,7 +225,7 @@ def test_an_operator_can_run_a_job_now_or_restore_it(t: TestApp, index: Indexer)
     assert t.drain() == 1
     expired = index.commit(3, expires=6)
     assert drain_after(t, 6) == 0
-    t.jobs.restore(expired.id)
+    t.jobs.replay(expired.id)
     t.drain()
     assert index.runs == [2, 3]
 

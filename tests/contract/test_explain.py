@@ -12,7 +12,7 @@ import pytest
 from rowlock import App, JobGroup
 from rowlock.errors import NotFound
 from rowlock.store.admin.explain import explain
-from rowlock.store.admin.release import Known
+from rowlock.store.admin.runnable import Known
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import JobVersion
 from rowlock.types import Explanation, Reason
@@ -119,7 +119,7 @@ def test_explain_reports_an_unknown_job(table: JobTable) -> None:  # contract: H
 @pytest.mark.parametrize(
     ("category", "job", "remedies"),
     [
-        ("unknown_job", "a", ["release", "replay", "purge"]),
+        ("unknown_job", "a", ["replay_runnable", "replay", "purge"]),
         ("unknown_job", "b", ["replay", "purge"]),
         ("corrupt_payload", "a", ["replay", "purge"]),
     ],
@@ -194,15 +194,15 @@ def test_the_explain_and_release_commands(cli: Callable[..., Result], table: Job
     [other] = table.add(**{**row, "job": "telegram"}, finished_at=table.now())
     said = cli("jobs", "explain", str(first))
     assert said.out.startswith(f"job {first} is blocked: ")
-    assert "rowlock jobs release" in said.out
+    assert "rowlock jobs replay --runnable" in said.out
     assert cli("jobs", "explain", str(first), "--json").json["reason"] == "blocked"
     assert "no job has the id 99999" in cli("jobs", "explain", "99999").sentence
-    assert cli("jobs", "release", "--dry-run").out == "2 jobs would be released\n"
-    assert "give --yes" in cli("jobs", "release").sentence
-    assert cli("jobs", "release", str(first), "--yes").out == "1 job released\n"
-    assert cli("jobs", "release", "--yes", "--json").json == {"count": 1, "conflicts": 0, "dry_run": False}
+    assert cli("jobs", "replay", "--runnable", "--dry-run").out == "2 jobs would be replayed\n"
+    assert "give --yes" in cli("jobs", "replay", "--runnable").sentence
+    assert cli("jobs", "replay", "--runnable", str(first), "--yes").out == "1 job replayed\n"
+    assert cli("jobs", "replay", "--runnable", "--yes", "--json").json == {"count": 1, "conflicts": 0, "dry_run": False}
     assert [row.state for row in table.rows()] == ["pending", "pending", "blocked"]
-    assert "'telegram' at all" in cli("jobs", "release", str(other), "--yes").sentence
+    assert "'telegram' at all" in cli("jobs", "replay", "--runnable", str(other), "--yes").sentence
 
 
 class OldLine(TypedDict):

@@ -23,7 +23,6 @@ calls: list[str] = []
 STATES = {
     "run_now": "pending",
     "cancel": "pending",
-    "restore": "cancelled",
     "rerun": "succeeded",
     "replay": "dead",
     "purge": "dead",
@@ -62,27 +61,42 @@ def test_run_now_skips_the_wait_and_keeps_the_attempts(app: App) -> None:  # con
         assert [(each.action, each.count, each.by) for each in app.audit.list().items] == [("run_now", 1, "ann")]
 
 
-async def test_restore_respects_keys_and_future_times(app: App) -> None:  # contract: O7
+async def test_the_replay_of_a_cancelled_job_respects_keys_and_future_times(app: App) -> None:  # contract: O7
     first = (await send.using(key="k", delay="1d").aenqueue("first")).id
     before = await app.jobs.aget(first)
     await app.jobs.acancel(first)
     second = (await send.using(key="k").aenqueue("second")).id
     with pytest.raises(KeyTaken) as raised:
-        await app.jobs.arestore(first)
+        await app.jobs.areplay(first)
     assert raised.value.holder == second
     await app.jobs.acancel(second)
-    assert await app.jobs.arestore(state="cancelled") == BulkResult(1, 1)
+    assert await app.jobs.areplay(state="cancelled") == BulkResult(1, 1)
     assert await app.jobs.aget(first) == before
 
 
-def test_a_batch_calls_back_once_after_restore_and_rerun(app: App) -> None:  # contract: O7
+def test_a_replay_selects_cancelled_jobs_only_by_id_or_state(app: App, engine: sa.Engine) -> None:  # contract: O7
+    dead, *cancelled = (each.id for each in send.enqueue_many(list("abcd")))
+    update(app, [dead], state="dead", error_category="failed")
+    app.jobs.cancel(ids=cancelled)
+    assert app.jobs.replay(job="send", ids=[dead, *cancelled], dry_run=True).ids == (dead,)
+    assert app.jobs.replay(job="send", dry_run=True).ids == (dead,)
+    assert app.jobs.replay(runnable=True).ids == ()
+    with engine.connect() as conn:
+        assert app.jobs.replay(cancelled[0], connection=conn).count == 1
+        conn.rollback()
+    assert app.jobs.replay(ids=[dead, cancelled[0]]).count == 2
+    assert list(app.jobs.replay(job="send", state="cancelled").ids) == cancelled[1:]
+    assert [app.jobs.get(id).error_category for id in (dead, *cancelled)] == ["failed", None, None, None]
+
+
+def test_a_batch_calls_back_once_after_replay_and_rerun(app: App) -> None:  # contract: O7
     with TestApp(app) as case:
         with app.batch(then=send.prepare("callback")) as batch:
             done, cancelled = (send.using(batch=batch).enqueue(text).id for text in ("done", "cancelled"))
         app.jobs.cancel(cancelled)
         case.drain()
         ended = app.batches.get(batch.id)
-        app.jobs.restore(cancelled)
+        app.jobs.replay(cancelled)
         [copy] = app.jobs.rerun(done).new_ids
         case.drain()
         assert sorted(calls) == ["callback", "cancelled", "done", "done"]
@@ -113,7 +127,7 @@ def test_rerun_never_copies_its_own_copies(app: App, monkeypatch: pytest.MonkeyP
     assert app.jobs.rerun(job="send", limit=20, progress=lambda _: update(app, state="succeeded")).count == 3
 
 
-@pytest.mark.parametrize("action", ["run_now", "restore", "rerun"])
+@pytest.mark.parametrize("action", ["run_now", "rerun"])
 def test_an_action_joins_the_callers_transaction(app: App, engine: sa.Engine, action: str) -> None:  # contract: O7
     id = send.using(key="k", delay="1h").enqueue("a").id
     update(app, state=STATES[action])
@@ -149,7 +163,7 @@ def test_a_job_that_stops_matching_during_a_change_is_skipped(
 
 
 @pytest.mark.rest
-@pytest.mark.parametrize("action", ["run_now", "restore", "rerun"])
+@pytest.mark.parametrize("action", ["run_now", "rerun"])
 def test_the_command_changes_one_job_or_all_that_match(
     app: App, action: str, database_url: str, tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: O7

@@ -242,7 +242,7 @@ def test_adding_a_default_releases_blocked_jobs(
         between.ends(made, State.BLOCKED)
     with caplog.at_level(logging.WARNING, "rowlock"), new.app.worker_thread():
         wait_until(lambda: "1 blocked job can run again" in caplog.text)
-        assert new.app.jobs.release(made.id).count == 1
+        assert new.app.jobs.replay(made.id, runnable=True).count == 1
         new.ends(made)
     assert new.got == [(made.id, V2("a"))]
 
@@ -377,7 +377,7 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
     assert (row.payload, row.error_summary) == (old.job.prepare(example(before)).request.payload, None)
     # The version hook: a program that accepts the earlier input gives it back and runs it.
     knowing = version(after, accepts=((before, lambda _: example(after)),))
-    assert knowing.app.jobs.release(stray.id).count == 1
+    assert knowing.app.jobs.replay(stray.id, runnable=True).count == 1
     with knowing.app.worker_thread():
         knowing.ends(stray)
     assert (stray.id, example(after)) in knowing.got

@@ -44,8 +44,8 @@ from rowlock.model.settlement import (
 from rowlock.store import operation, schema
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
-from rowlock.store.admin.release import Known, Release
 from rowlock.store.admin.replay import Purge, Replay
+from rowlock.store.admin.runnable import Known, ReplayRunnable
 from rowlock.store.database import Database as Store
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
@@ -257,14 +257,16 @@ class Machine(RuleBasedStateMachine):
         self._operate("cancel", number, door, ("pending", "running"), lambda id_: cancel_one(db, id_), db)
 
     @rule(number=some, door=doors)
-    def release(self, number: int, door: str) -> None:
+    def replay_runnable(self, number: int, door: str) -> None:
         db = self.db
-        self._operate("release", number, door, ("blocked",), lambda id_: bulk.one(Release(db, PROGRAM), id_), db)
+        self._operate(
+            "replay_runnable", number, door, ("blocked",), lambda id_: bulk.one(ReplayRunnable(db, PROGRAM), id_), db
+        )
 
     @rule(number=some, door=doors)
     def replay(self, number: int, door: str) -> None:
         db = self.db
-        self._operate("replay", number, door, ("dead",), lambda id_: bulk.one(Replay(db, PROGRAM), id_), db)
+        self._operate("replay", number, door, ("dead", "cancelled"), lambda id_: bulk.one(Replay(db, PROGRAM), id_), db)
 
     @rule(number=some, door=doors)
     def purge(self, number: int, door: str) -> None:

@@ -105,7 +105,7 @@ def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> N
     [pending] = table.add()
     before = table.rows()
     for id_, state in ((running, "running"), (pending, "pending"), *((id_, state) for state, id_ in ended.items())):
-        for change in (app.jobs.replay, app.jobs.purge):
+        for change in (app.jobs.purge,) if state == "cancelled" else (app.jobs.replay, app.jobs.purge):
             for dry_run in (True, False):
                 with pytest.raises(InvalidState, match=f"it is {state}, not dead or blocked"):
                     change(id_, dry_run=dry_run)

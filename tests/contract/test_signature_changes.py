@@ -102,7 +102,7 @@ def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> N
     assert ({new.app.jobs.get(each.id).error_category for each in made}, new.got) == ({"schema_mismatch"}, {})
 
     fixed = Version(make_app, *(f"{each}, more=0" for each in before))
-    assert fixed.app.jobs.release().count == len(made)
+    assert fixed.app.jobs.replay(runnable=True).count == len(made)
     with fixed.app.worker_thread():
         fixed.wait(made)
     assert [fixed.got[each.id]["a"] for each in made] == [7] * len(made)
@@ -143,8 +143,8 @@ def test_only_the_calls_that_do_not_fit_are_blocked(make_app: Any) -> None:
     with worker.app.worker_thread():
         worker.wait(good)
         worker.wait(bad, State.BLOCKED)
-    assert worker.app.jobs.release().count == 0
-    assert Version(make_app, "a, *rest").app.jobs.release().count == 1
+    assert worker.app.jobs.replay(runnable=True).count == 0
+    assert Version(make_app, "a, *rest").app.jobs.replay(runnable=True).count == 1
 
 
 @pytest.mark.databases("sqlite", reason="the worker decides this, not SQL")

@@ -163,5 +163,5 @@ async def test_a_stored_timeout_that_a_given_lease_does_not_cover_is_blocked(
     async with live.worker():
         assert (await live.ended(report.using(timeout=60).enqueue())).state == state
     assert bool(ran) is (state == "succeeded")
-    assert (await live.app.jobs.arelease()).count == 0
+    assert (await live.app.jobs.areplay(runnable=True)).count == 0
     await live.app.aclose()

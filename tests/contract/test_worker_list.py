@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from rowlock import App
 from rowlock.store.admin.explain import explain
-from rowlock.store.admin.release import Known
+from rowlock.store.admin.runnable import Known
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import free
 from rowlock.store.types import JobVersion

@@ -182,8 +182,8 @@ class Model:
         self.asked.add(id_)
         return "running"
 
-    def release(self, id_: int) -> str:
-        """Release a blocked job that this program knows."""
+    def replay_runnable(self, id_: int) -> str:
+        """Replay a blocked job that this program knows."""
         record = self.records[id_]
         if record.state != "blocked" or record.category not in CURABLE or not 1 <= record.most <= 100:
             return "refused"
@@ -191,9 +191,9 @@ class Model:
 
     def replay(self, id_: int) -> str:
         record = self.records[id_]
-        if record.state not in ("dead", "blocked"):
+        if record.state not in ("dead", "blocked", "cancelled"):
             return "refused"
-        return self._revive(id_, 0, 0, record.category)
+        return self._revive(id_, 0, 0, None if record.state == "cancelled" else record.category)
 
     def _revive(self, id_: int, attempt: int, handed_back: int, category: str | None) -> str:
         record = self.records[id_]

@@ -194,7 +194,7 @@ def test_a_customer_asks_about_one_order(deploy: Deploy, ann: Operator) -> None:
         ann.searches("4750")
         ann.clicks("shop.send_invoice")
         ann.finds_cause("It was cancelled")
-        ann.clicks("Restore", "button")
+        ann.clicks("Replay", "button")
         wait_for(app, "succeeded", 10)
         ann.page.reload()
         ann.clicks("Rerun")  # the customer wants a second copy

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rowlock.store import payload_schemas
-from rowlock.store.admin.release import own_jobs
+from rowlock.store.admin.runnable import own_jobs
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
 from rowlock.worker.application import AppView

@@ -218,7 +218,7 @@ class Diagnosis:
 
     def _dead_letters(self) -> Iterator[Problem]:
         if blocked := [each for each in self.failures if each.state is State.BLOCKED]:
-            advice = "Deploy code that can run them, then release them. Or purge them."
+            advice = "Deploy code that can run them, then replay them. Or purge them."
             yield _of_groups(ProblemKind.BLOCKED, blocked, advice)
         if dead := [each for each in self.failures if each.state is State.DEAD]:
             yield _of_groups(ProblemKind.DEAD, dead, "Fix the cause, then replay them. Or purge them.")

@@ -34,10 +34,10 @@ from rowlock.store.admin.counts import Count, counts
 from rowlock.store.admin.explain import Explanation, explain
 from rowlock.store.admin.failures import Failure, failures
 from rowlock.store.admin.records import Filter, JobRecord, Page
-from rowlock.store.admin.release import Known, Release
-from rowlock.store.admin.replay import Purge, Replay, Restore
+from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.admin.rerun import Rerun
 from rowlock.store.admin.run_now import RunNow
+from rowlock.store.admin.runnable import Known, ReplayRunnable
 from rowlock.store.admin.scan import scan
 from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
@@ -49,7 +49,7 @@ from rowlock.worker.application import AppView
 from rowlock.worker.registry import KnownVersions
 
 _CHANGES = {Action.PURGE: Purge, Action.RUN_NOW: RunNow}
-_REQUEUES = {Action.REPLAY: Replay, Action.RELEASE: Release, Action.RESTORE: Restore, Action.RERUN: Rerun}
+_REQUEUES = {Action.REPLAY: Replay, Action.RERUN: Rerun}
 """The changes that requeue jobs. They need to know which jobs the application declares."""
 
 
@@ -230,14 +230,24 @@ class StoredJobs:
         return tuple(await self._database(database).aread(last_of, checked_id(id), checked_limit(limit)))
 
     def replay(
-        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+        self,
+        id: int | None = None,
+        *,
+        runnable: bool = False,
+        connection: Sync | None = None,
+        **options: Unpack[ChangeOptions],
     ) -> BulkResult:
-        """Run dead and blocked jobs again: they become pending and due now, and their attempt counts are reset.
+        """Make dead, blocked and cancelled jobs pending again. They are due now, and their attempt counts are reset.
 
         Id, key, queue, priority and headers stay. The last failure stays visible until the job ends again.
 
+        Cancelled jobs are selected only by id, or with `state="cancelled"`. They keep a `run_at` in the future. A batch
+        that has ended doesn't enqueue its callback again.
+
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
+            runnable: Select only blocked jobs that this program can now run, as after a deploy. They keep their attempt
+                counts and expiry. This needs no other filter.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
             **options: The filters and other options of `ChangeOptions`.
 
@@ -252,13 +262,20 @@ class StoredJobs:
             InvalidState: The state of the job with this `id` doesn't allow it.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
-        return run(*self._change(Action.REPLAY, id, **options), connection, who="jobs.replay")
+        return run(*self._change(Action.REPLAY, id, runnable=runnable, **options), connection, who="jobs.replay")
 
     async def areplay(
-        self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+        self,
+        id: int | None = None,
+        *,
+        runnable: bool = False,
+        connection: Async | None = None,
+        **options: Unpack[ChangeOptions],
     ) -> BulkResult:
         """`replay` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.REPLAY, id, **options), connection, who="jobs.areplay")
+        return await arun(
+            *self._change(Action.REPLAY, id, runnable=runnable, **options), connection, who="jobs.areplay"
+        )
 
     def purge(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
@@ -285,33 +302,6 @@ class StoredJobs:
     ) -> BulkResult:
         """`purge` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.PURGE, id, **options), connection, who="jobs.apurge")
-
-    def release(
-        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
-    ) -> BulkResult:
-        """Requeue the blocked jobs that this program can now run. They are due at once and lose no attempt.
-
-        Args:
-            id: The id of one job. Leave it out to select jobs by filters. Without filters, all are selected.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: The filters and other options of `ChangeOptions`.
-
-        Returns:
-            What `replay` returns.
-
-        Raises:
-            ArgumentError: An option is invalid, or the selection has both an id and filters.
-            NotFound: There is no job with this `id`.
-            InvalidState: The state of the job with this `id` doesn't allow it.
-            KeyTaken: Another active job has the key of the job with this `id`.
-        """
-        return run(*self._change(Action.RELEASE, id, **options), connection, who="jobs.release")
-
-    async def arelease(
-        self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
-    ) -> BulkResult:
-        """`release` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.RELEASE, id, **options), connection, who="jobs.arelease")
 
     def run_now(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
@@ -340,35 +330,6 @@ class StoredJobs:
     ) -> BulkResult:
         """`run_now` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.RUN_NOW, id, **options), connection, who="jobs.arun_now")
-
-    def restore(
-        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
-    ) -> BulkResult:
-        """Make cancelled jobs pending again. They keep their ids, and their attempt counts are reset.
-
-        A `run_at` in the future is kept. A batch that has ended doesn't enqueue its callback again.
-
-        Args:
-            id: The id of one job. Leave it out to select jobs by filters.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: The filters and other options of `ChangeOptions`.
-
-        Returns:
-            What `replay` returns.
-
-        Raises:
-            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
-            NotFound: There is no job with this `id`.
-            InvalidState: The job with this `id` isn't cancelled.
-            KeyTaken: Another active job has the key of the job with this `id`.
-        """
-        return run(*self._change(Action.RESTORE, id, **options), connection, who="jobs.restore")
-
-    async def arestore(
-        self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
-    ) -> BulkResult:
-        """`restore` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.RESTORE, id, **options), connection, who="jobs.arestore")
 
     def rerun(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
@@ -448,11 +409,21 @@ class StoredJobs:
         app = self._app
         return KnownVersions(app, db), app.settings.job.unknown_ms
 
+    def _requeue(self, action: Action, db: Database, wanted: Filter, *, runnable: bool) -> bulk.Change:
+        versions = KnownVersions(self._app, db)
+        if action is Action.RERUN:
+            return Rerun(db, versions)
+        if runnable:
+            return ReplayRunnable(db, versions)
+        # Somebody cancelled those jobs on purpose, so a filter such as `job=…` must not bring them back.
+        return Replay(db, versions, cancelled=wanted.state is not None or replace(wanted, ids=None) == Filter())
+
     def _change(
         self,
         action: Action,
         id: int | None,
         *,
+        runnable: bool = False,
         ids: Collection[int] | None = None,
         limit: int | None = None,
         dry_run: bool = False,
@@ -466,9 +437,11 @@ class StoredJobs:
         by, limit = checked_by(by), checked_max(limit)
         if progress is not None and not callable(progress):
             raise ArgumentError(f"progress is {shown(progress)}; give a function that takes the number of changed jobs")
+        if runnable and action is not Action.REPLAY:
+            raise ArgumentError(f"{action} has no option runnable; only replay has")
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
-        if id is None and wanted == Filter() and action is not Action.RELEASE:
+        if id is None and wanted == Filter() and not runnable:
             # An accidental `id=None` must not select all jobs.
             state = State.PENDING if action is Action.CANCEL else (_CHANGES | _REQUEUES)[action].states[0]
             raise ArgumentError(
@@ -478,7 +451,7 @@ class StoredJobs:
             if id is None:
                 return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, progress=progress)
             return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run)
-        changing = _CHANGES[action](db) if action in _CHANGES else _REQUEUES[action](db, KnownVersions(self._app, db))
+        changing = _CHANGES[action](db) if action in _CHANGES else self._requeue(action, db, wanted, runnable=runnable)
         if id is None:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:

@@ -17,10 +17,8 @@ from rowlock.cli.records import After, Limit
 Actions = Literal[
     "replay",
     "purge",
-    "release",
     "cancel",
     "run_now",
-    "restore",
     "rerun",
     "pause",
     "resume",

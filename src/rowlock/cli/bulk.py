@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable
 from contextlib import closing
@@ -48,12 +49,13 @@ MaxOption = Annotated[
         "--limit", min=1, max=MAX_BIGINT, help="Change at most this many jobs, oldest first.", show_default=False
     ),
 ]
+Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs that this program can now run.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
 
 
 def _command(verb: str, done: str, help: str) -> Callable[..., None]:
-    """Create the command for `verb`. All have the same options. `done` is the verb's participle, for messages."""
+    """Create the command for `verb`. Only replay has --runnable. `done` is the verb's participle, for messages."""
 
     @exit_on_error
     def change(
@@ -71,6 +73,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         worker: Worker = None,
         batch: Batch = None,
         search: Search = None,
+        runnable: Runnable = False,
         limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
@@ -96,12 +99,13 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         filtered = any(value is not None for value in filter.values())
         if id is not None and (filtered or limit is not None):
             raise CommandError("an ID and filters are given; give one or the other")
-        if id is None and not filtered and verb != "release":
+        if id is None and not filtered and not runnable:
             raise CommandError("neither an ID nor a filter is given; give one, for example --job NAME")
 
         with closing(application_for(app, database)) as loaded_app:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
-
+            if runnable:
+                method = partial(method, runnable=True)
             run = partial(method, id, limit=limit, by=by, database=database, **filter)
             if id is None and not yes and not dry_run:
                 result = run(dry_run=True)
@@ -119,6 +123,10 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         else:
             _print_result(result, done, dry_run=dry_run, json=json)
 
+    if verb != "replay":  # Typer reads the options from the signature
+        signature = inspect.signature(change, eval_str=True)
+        parameters = [each for each in signature.parameters.values() if each.name != "runnable"]
+        vars(change)["__signature__"] = signature.replace(parameters=parameters)
     change.__doc__ = help
     return change
 
@@ -126,15 +134,21 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
 replay = _command(
     "replay",
     "replayed",
-    """Run dead and blocked jobs again: they become pending, with all their attempts, and due now.
+    """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
 
     Give an ID, or at least one filter. Every given filter must match. If another job that is pending or running has
     the same key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, the
     command asks, unless --yes is given.
 
+    Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
+
+    After a deploy, --runnable selects the jobs that were blocked as unknown_job, schema_mismatch or invalid_policy, and
+    that this program can now run. They keep their attempt counts and expiry. It needs no other filter.
+
     \b
     Examples:
       rowlock jobs replay 42 newsroom.main:app
+      rowlock jobs replay --runnable --yes
       rowlock jobs replay --state dead --job news.publish --dry-run
       rowlock jobs replay --category timed_out --older-than 1d --yes --json
     """,
@@ -152,22 +166,6 @@ purge = _command(
       rowlock jobs purge 42 newsroom.main:app
       rowlock jobs purge --state dead --older-than 90d --dry-run
       rowlock jobs purge --job news.publish --category rejected --yes --json
-    """,
-)
-release = _command(
-    "release",
-    "released",
-    """Requeue the blocked jobs that this program can now run. They are due at once and lose no attempt.
-
-    These are jobs that were blocked as unknown_job, schema_mismatch or invalid_policy. Give an ID, filters, or
-    nothing for all of them. If another job that is pending or running has the same key by now, the job stays
-    blocked and counts as a conflict. Before it changes several jobs, the command asks, unless --yes is given.
-
-    \b
-    Examples:
-      rowlock jobs release newsroom.main:app --dry-run
-      rowlock jobs release --job news.publish --yes
-      rowlock jobs release 42 newsroom.main:app --json
     """,
 )
 cancel = _command(
@@ -199,21 +197,6 @@ run_now = _command(
     Examples:
       rowlock jobs run-now 42 newsroom.main:app
       rowlock jobs run-now --job news.publish --error httpx.ConnectError --yes
-    """,
-)
-restore = _command(
-    "restore",
-    "restored",
-    """Bring back cancelled jobs: they become pending, with their ids and all their attempts.
-
-    Give an ID, or at least one filter. A job whose time is still in the future keeps it. If another job that is
-    pending or running has the same key by now, the job stays cancelled and counts as a conflict. Before it changes
-    several jobs, the command asks, unless --yes is given.
-
-    \b
-    Examples:
-      rowlock jobs restore 42 newsroom.main:app
-      rowlock jobs restore --job news.publish --dry-run
     """,
 )
 rerun = _command(

@@ -55,17 +55,15 @@ root = _tree(
 )
 root.add_typer(
     _tree(
-        "Inspect jobs, and run, cancel, restore or purge them.",
+        "Inspect jobs, and replay, cancel or purge them.",
         list=records.list_,
         show=records.show,
         counts=records.counts,
         explain=records.explain,
         replay=bulk.replay,
         purge=bulk.purge,
-        release=bulk.release,
         cancel=bulk.cancel,
         run_now=bulk.run_now,
-        restore=bulk.restore,
         rerun=bulk.rerun,
     ),
     name="jobs",

@@ -36,11 +36,10 @@ OUTCOMES = {
 }
 ACTIONS = {
     "replay": "Replay",
-    "release": "Release",
+    "replay_runnable": "Replay runnable",
     "purge": "Purge",
     "cancel": "Cancel",
     "run_now": "Run now",
-    "restore": "Restore",
     "rerun": "Rerun",
 }
 FIELDS = {

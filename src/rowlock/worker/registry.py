@@ -24,7 +24,7 @@ from rowlock.model.settlement import (
     decide,
     is_retried,
 )
-from rowlock.store.admin.release import Known
+from rowlock.store.admin.runnable import Known
 from rowlock.store.database import Database
 from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import process_name

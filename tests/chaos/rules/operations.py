@@ -24,9 +24,9 @@ def cancel(h: History) -> Cases:
             yield case(len(later) <= under_way, f"{label(job)} started {len(later)} times after it was cancelled")
 
 
-@rule("replayed and restored jobs", minimum=3, under_fault=1)
+@rule("replayed jobs", minimum=3, under_fault=1)
 def requeue(h: History) -> Cases:
-    """A replayed or restored job ran again, from its first attempt"""
+    """A replayed job ran again, from its first attempt"""
     for call in (each for each in h.events["requeue"] if each.answer):
         for job in h.jobs_by_item[call.item]:
             if not h.was_interrupted(job):

@@ -63,7 +63,7 @@ class BatchesFeature(Feature):
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
         if state is not State.BLOCKED or not (ids := sql.open_of(conn, job_id)):
             return None
-        clause = f"until it is released, replayed or purged, it keeps batch {', '.join(map(str, ids))} open"
+        clause = f"until it is replayed or purged, it keeps batch {', '.join(map(str, ids))} open"
         return clause, {"keeps_open": ids}
 
     @override

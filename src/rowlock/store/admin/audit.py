@@ -34,10 +34,8 @@ class Action(StrEnum):
 
     REPLAY = "replay"
     PURGE = "purge"
-    RELEASE = "release"
     CANCEL = "cancel"
     RUN_NOW = "run_now"
-    RESTORE = "restore"
     RERUN = "rerun"
     PAUSE = "pause"
     RESUME = "resume"

@@ -65,7 +65,7 @@ class Change(ABC):
     action: ClassVar[Action]
     done: ClassVar[str]
     """The action's past participle for messages, for example "replayed"."""
-    states: ClassVar[tuple[State, ...]]
+    states: tuple[State, ...]
     """The job states that this change applies to."""
     takes_keys: ClassVar[bool] = True
     """Whether the change makes jobs pending, so that their deduplication keys must be unused."""

@@ -19,7 +19,7 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
-from rowlock.store.admin.release import KnownVersions, own_jobs, why_not
+from rowlock.store.admin.runnable import KnownVersions, own_jobs, why_not
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.jobs.capacity import Capacity, in_work
@@ -285,8 +285,8 @@ def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answe
         case _:
             remedies, advice = _remedy(record, versions)
             summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
-            release = command_hint(db.name, "jobs", "release", record.id, program=db.program)
-            hint = f": {release}" if "release" in remedies else ""
+            replay = command_hint(db.name, "jobs", "replay", "--runnable", record.id, program=db.program)
+            hint = f": {replay}" if "replay_runnable" in remedies else ""
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 
@@ -295,7 +295,7 @@ def _remedy(record: JobRecord, versions: KnownVersions) -> tuple[list[str], str]
         return ["replay", "purge"], "its payload can't be decoded: replay it with a program that can, or purge it"
     why = why_not(versions, record)
     if why is None:
-        return ["release", "replay", "purge"], "this program can run it"
+        return ["replay_runnable", "replay", "purge"], "this program can run it"
     return ["replay", "purge"], why
 
 

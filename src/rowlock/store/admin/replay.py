@@ -1,4 +1,4 @@
-"""Replay or purge dead and blocked jobs, and restore cancelled ones."""
+"""Replay dead, blocked and cancelled jobs, and purge dead and blocked ones."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.release import KnownVersions, own_jobs
 from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
+from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.types import JobVersion
@@ -28,6 +28,7 @@ DEAD_LETTERS = (State.DEAD, State.BLOCKED)
 # The last error stays visible until the job finishes again. The token is kept too: a worker that lost its connection
 # while settling uses it to see that its settlement was committed (L1).
 _RESET_ATTEMPTS = "attempt = 0, handed_back = 0, expires_at = NULL"
+_FORGET_CANCEL = "error_category = CASE WHEN state = 'cancelled' THEN NULL ELSE error_category END"
 
 
 class RunAgain(Change):
@@ -57,27 +58,20 @@ class RunAgain(Change):
 
 
 class Replay(RunAgain):
-    """A change that makes dead or blocked jobs pending and due now, and resets their attempt counts."""
+    """A change that makes dead, blocked or cancelled jobs pending, and resets their attempt counts."""
 
     action: ClassVar[Action] = Action.REPLAY
     done: ClassVar[str] = "replayed"
-    states: ClassVar[tuple[State, ...]] = DEAD_LETTERS
+    states = (*DEAD_LETTERS, State.CANCELLED)
+
+    def __init__(self, db: Database, versions: KnownVersions, *, cancelled: bool = True) -> None:
+        super().__init__(db, versions)
+        if not cancelled:
+            self.states = DEAD_LETTERS
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, _RESET_ATTEMPTS, held, dry_run=dry_run).run(conn, rows)
-
-
-class Restore(RunAgain):
-    """A change that makes cancelled jobs pending, and resets their attempt counts."""
-
-    action: ClassVar[Action] = Action.RESTORE
-    done: ClassVar[str] = "restored"
-    states: ClassVar[tuple[State, ...]] = (State.CANCELLED,)
-
-    @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, f"{_RESET_ATTEMPTS}, error_category = NULL", held, dry_run=dry_run).run(conn, rows)
+        return Requeue(self.db, f"{_RESET_ATTEMPTS}, {_FORGET_CANCEL}", held, dry_run=dry_run).run(conn, rows)
 
 
 class Purge(Change):
@@ -85,7 +79,7 @@ class Purge(Change):
 
     action: ClassVar[Action] = Action.PURGE
     done: ClassVar[str] = "purged"
-    states: ClassVar[tuple[State, ...]] = DEAD_LETTERS
+    states = DEAD_LETTERS
     takes_keys: ClassVar[bool] = False
 
     @override

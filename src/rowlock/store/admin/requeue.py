@@ -40,13 +40,13 @@ UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
 
 _BACK = (
-    "UPDATE rowlock_job {hint} SET run_at = {run_at}, state = 'pending',"
-    " finished_at = NULL, lease_expires_at = NULL, {more}, " + UNPARK + " WHERE id {ids} AND {still}"
+    "UPDATE rowlock_job {hint} SET run_at = {run_at}, {more}, state = 'pending',"
+    " finished_at = NULL, lease_expires_at = NULL, " + UNPARK + " WHERE id {ids} AND {still}"
 )
 _RUN_AT = "CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
 """The new `run_at`: now, except that a cancelled job keeps a future `run_at`.
 
-It must precede `state` in the SET clause, because MySQL evaluates assignments in order.
+Like `more`, it must precede `state` in the SET clause, because MySQL evaluates assignments in order.
 """
 
 

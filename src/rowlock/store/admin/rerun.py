@@ -42,7 +42,7 @@ class Rerun(RunAgain):
 
     action: ClassVar[Action] = Action.RERUN
     done: ClassVar[str] = "run again"
-    states: ClassVar[tuple[State, ...]] = (State.SUCCEEDED,)
+    states = (State.SUCCEEDED,)
 
     @override
     def begin(self) -> Operation[None]:

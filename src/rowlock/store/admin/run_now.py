@@ -25,7 +25,7 @@ class RunNow(Change):
 
     action: ClassVar[Action] = Action.RUN_NOW
     done: ClassVar[str] = "made due"
-    states: ClassVar[tuple[State, ...]] = (State.PENDING,)
+    states = (State.PENDING,)
     takes_keys: ClassVar[bool] = False
 
     @override

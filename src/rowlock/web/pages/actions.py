@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from starlette.exceptions import HTTPException
@@ -26,18 +27,17 @@ MAX_DRY_RUN = 1_000
 _OFFERED = {
     State.PENDING: ("run_now", "cancel"),
     State.SUCCEEDED: ("rerun",),
-    State.CANCELLED: ("restore",),
+    State.CANCELLED: ("replay",),
     State.RUNNING: ("cancel",),
     State.DEAD: ("replay", "purge"),
-    State.BLOCKED: ("release", "replay", "purge"),
+    State.BLOCKED: ("replay_runnable", "replay", "purge"),
 }
 """The actions for jobs in each state, the most common first."""
 DONE = {
     "replay": "replayed",
-    "release": "will run",
+    "replay_runnable": "will run",
     "purge": "purged",
     "run_now": "made due",
-    "restore": "restored",
     "rerun": "enqueued again",
     "cancel": "cancelled, or asked to stop",
 }
@@ -64,7 +64,7 @@ def preview(page: PageContext) -> Response:
     wanted, conflicts = checked_filter(**filter), 0
     found = ids or None
     # For these two actions, the state alone doesn't say whether a job can be changed.
-    is_selective = action == "release" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
+    is_selective = action == "replay_runnable" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
     if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
         found = page.db.run(matching, wanted, wanted.state, max_jobs + 1)
     if ids or found is None or len(found) <= MAX_DRY_RUN:
@@ -127,7 +127,8 @@ def change(page: PageContext) -> Response:
 
 
 def _method(page: PageContext, action: str) -> Callable[..., Any]:
-    return getattr(page.views.jobs, action)
+    jobs = page.views.jobs
+    return partial(jobs.replay, runnable=True) if action == "replay_runnable" else getattr(jobs, action)
 
 
 def _describe(action: str, done: BulkResult) -> str:

@@ -95,7 +95,7 @@ class Announcer(Service):
             if blocked:
                 log.warning(
                     "database %r: blocked %s, because no running program has known their name and signature for %g s; "
-                    "deploy a program that does, then run `rowlock jobs release`",
+                    "deploy a program that does, then run `rowlock jobs replay --runnable`",
                     db.name,
                     counted(len(blocked), "job"),
                     self._unknown_ms / 1000,
@@ -142,7 +142,8 @@ class Announcer(Service):
     def _log_runnable(self, count: int) -> None:
         if count:
             log.warning(
-                "database %r: %s can run again, because this program knows them; `rowlock jobs release` requeues them",
+                "database %r: %s can run again, because this program knows them; "
+                "`rowlock jobs replay --runnable` requeues them",
                 self.db.name,
                 counted(count, "blocked job"),
             )

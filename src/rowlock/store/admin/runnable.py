@@ -1,4 +1,4 @@
-"""Release blocked jobs that this application can now run."""
+"""Replay the blocked jobs that this application can now run."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def own_jobs(versions: KnownVersions) -> set[str]:
     return {version.job for version, known in versions.items() if known.runs}
 
 
-class Release(Change):
+class ReplayRunnable(Change):
     """A change that makes blocked jobs pending and due now, keeping their attempt counts."""
 
-    action: ClassVar[Action] = Action.RELEASE
-    done: ClassVar[str] = "released"
-    states: ClassVar[tuple[State, ...]] = (State.BLOCKED,)
+    action: ClassVar[Action] = Action.REPLAY
+    done: ClassVar[str] = "replayed as runnable"
+    states = (State.BLOCKED,)
 
     def __init__(self, db: Database, versions: KnownVersions) -> None:
         super().__init__(db)
@@ -78,7 +78,7 @@ def why_not(versions: KnownVersions, row: Any) -> str | None:
     if row.state != State.BLOCKED.value:
         return f"it is {row.state}, not blocked"
     if row.error_category not in _CATEGORIES:
-        return f"it is blocked as {row.error_category}, which a deploy can't fix; replay or purge it"
+        return f"it is blocked as {row.error_category}, which a deploy can't fix; use a plain replay, or purge it"
     known = versions.get(JobVersion(row.job, row.fingerprint))
     if known is None:
         what = "with its signature" if any(each.job == row.job for each in versions) else "at all"
