@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached, feature_named
+from rowlock.store.types import uncached
 
 
 def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None:
@@ -29,7 +29,7 @@ def save_if_current(conn: Connection, db: SqlContext, attached: Sequence[Attache
     """
     with db.transaction(conn):
         ids = db.dialect.in_ids([each.job_id for each in attached])
-        rows = fetch(conn, text(f"SELECT id, token FROM rowlock_job WHERE id {ids}"))
+        rows = fetch(conn, uncached(f"SELECT id, token FROM rowlock_job WHERE id {ids}"))
         current = {(row.id, row.token) for row in rows}
         in_order = sorted(attached, key=lambda each: each.job_id)  # so that two workers can't deadlock
         save(conn, db, [each for each in in_order if (each.job_id, each.token) in current])

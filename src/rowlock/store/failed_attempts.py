@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from sqlalchemy import func, select, text
+from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.model.settlement import Settlement
@@ -76,7 +77,7 @@ def save(
     number = "attempt"
     if outcome == "interrupted":  # the settlement has already decremented `attempt`
         number = f"attempt + CASE WHEN handed_back <= {MAX_FREE_REQUEUES} THEN 1 ELSE 0 END"
-    statement = text(
+    statement = uncached(
         "INSERT INTO rowlock_attempt (job_id, attempt, worker, started_at, ended_at, outcome,"
         " error_category, error_class, error_location, error_text)"
         f" SELECT id, {number}, claimed_by, claimed_at, {db.dialect.callers_now(db)},"
@@ -85,15 +86,15 @@ def save(
     )
     failure = {"outcome": outcome, "category": category, "class": error_class, "place": place, "kept": kept}
     # The ids make each statement unique, so caching it would only evict statements that are used again.
-    conn.execute(statement, failure | db.now_params(), execution_options={"compiled_cache": None})
+    conn.execute(statement, failure | db.now_params())
 
 
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Delete the failed attempts of these jobs, in the transaction that deletes the jobs."""
     # Delete by primary key. Otherwise MySQL would take gap locks in the caller's transaction.
-    rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
+    rows = fetch(conn, uncached(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
     if rows:
-        conn.execute(text(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row.id for row in rows])}"))
+        conn.execute(uncached(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row.id for row in rows])}"))
 
 
 def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[FailedAttempt]:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import Select, func, select, text
+from sqlalchemy import Select, func, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.validation import check_int
@@ -17,6 +17,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.row_format import RowFormat
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -107,8 +108,8 @@ def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters
             values.append(f"({id}, :at{n}, {width.seconds // 60}, :queue{n}, :job{n}, {numbers})")
             params |= {f"at{n}": db.dialect.to_db(bucket_start(at, width)), f"queue{n}": queue, f"job{n}": job}
         # Bypass SQLAlchemy's statement cache. The inlined values make each statement unique.
-        statement = text(f"{insert} VALUES {', '.join(values)} {upsert}")
-        conn.execute(statement, params, execution_options={"compiled_cache": None})
+        statement = uncached(f"{insert} VALUES {', '.join(values)} {upsert}")
+        conn.execute(statement, params)
 
 
 def history(

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from sqlalchemy import TextClause
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.model.payload.fingerprint import without_marks
@@ -333,6 +334,19 @@ class IndexHints:
 def as_str(value: Any) -> Any:
     """Return a stored value, with bytes decoded. MySQL has binary columns, and SQLite's text columns can hold BLOBs."""
     return value.decode(errors="replace") if isinstance(value, bytes) else value
+
+
+def uncached(sql: str) -> TextClause:
+    """Return `text(sql)` for SQL that has ids or other changing values written into it.
+
+    SQLAlchemy doesn't cache a statement that contains it. Each would be used once, and would evict the application's
+    own statements from the cache of its engine.
+    """
+    return _Uncached(sql)
+
+
+class _Uncached(TextClause):
+    inherit_cache = False
 
 
 def one_of(states: Sequence[str]) -> str:

@@ -25,7 +25,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import one_of
+from rowlock.store.types import one_of, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -249,13 +249,13 @@ def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) ->
     """Record the outcomes of jobs in their open batches. Call it in the transaction that deletes the jobs."""
     these = f"job_id {db.dialect.in_ids(records)}"
     conn.execute(
-        text(
+        uncached(
             f"DELETE FROM rowlock_batch_job WHERE {these} AND NOT EXISTS"
             " (SELECT 1 FROM rowlock_batch b WHERE b.id = rowlock_batch_job.batch AND b.ended_at IS NULL)"
         )
     )
     conn.execute(
-        text(
+        uncached(
             "UPDATE rowlock_batch_job SET outcome ="
             " (SELECT CASE WHEN j.state IN ('succeeded', 'cancelled') THEN j.state ELSE 'purged' END"
             f" FROM rowlock_job j WHERE j.id = rowlock_batch_job.job_id) WHERE {these}"
@@ -266,7 +266,7 @@ def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) ->
 def forget(conn: Connection, db: SqlContext, batches: Sequence[int]) -> None:
     """Delete these batches' rows for jobs that no longer exist. The other rows are deleted with their jobs."""
     conn.execute(
-        text(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
+        uncached(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
     )
 
 
@@ -340,7 +340,7 @@ def _first_counts(conn: Connection, batches: Sequence[int], limit: int) -> dict[
         f" AS job_state, count(*) AS jobs FROM ({members}) m GROUP BY 1, 2"
     )
     counts: dict[int, dict[str, int]] = {id: {} for id in batches}
-    for row in fetch(conn, text(statement)):
+    for row in fetch(conn, uncached(statement)):
         counts[row.batch][row.job_state] = row.jobs
     return counts
 

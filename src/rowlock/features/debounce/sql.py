@@ -17,7 +17,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import IS_CANCELLED
+from rowlock.store.types import IS_CANCELLED, uncached
 from rowlock.store.utc_datetime import LATEST, Instant
 
 T = TypeVar("T", int, str)
@@ -141,7 +141,7 @@ def lock_rows(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[in
         statement = f"""
 SELECT id, status, token, job_id, created_at FROM rowlock_debounce {db.dialect.index_hints.by_id}
  WHERE id {db.dialect.in_ids(part)} {db.dialect.skip_locked()}"""
-        found |= {row.id: row for row in fetch(conn, text(statement).columns(created_at=Instant))}
+        found |= {row.id: row for row in fetch(conn, uncached(statement).columns(created_at=Instant))}
     return found
 
 
@@ -186,7 +186,7 @@ SELECT id, queue, fingerprint, lock_name, limit_name, wait_key, headers, created
        {IS_CANCELLED} AS cancelled
   FROM rowlock_job t {dialect.index_hints.by_id}
  WHERE id {dialect.in_ids(part)} AND {dialect.is_still("pending")} {dialect.skip_locked() if lock else ""}"""
-        found |= {row.id: row for row in fetch(conn, text(statement).columns(created_at=Instant))}
+        found |= {row.id: row for row in fetch(conn, uncached(statement).columns(created_at=Instant))}
     return found
 
 

@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.types import Rescued
+from rowlock.store.types import Rescued, uncached
 from rowlock.store.utc_datetime import Instant
 
 PAGE = 200
@@ -51,10 +51,10 @@ def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> 
 SELECT id, job, queue, attempt FROM {table}
  WHERE id {dialect.in_ids(ids)} AND {dialect.is_still("pending")} AND expires_at <= :now {dialect.skip_locked()}"""
     with db.transaction(conn):
-        if rows := fetch(conn, text(lock), params):
+        if rows := fetch(conn, uncached(lock), params):
             cancel = f"""
 UPDATE {table} SET state = 'cancelled', finished_at = :now,
        error_category = '{ErrorCategory.EXPIRED}', error_class = NULL, error_summary = NULL
  WHERE id {dialect.in_ids([row.id for row in rows])}"""
-            conn.execute(text(cancel), params)
+            conn.execute(uncached(cancel), params)
     return [Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.EXPIRED) for row in rows]

@@ -14,6 +14,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -57,7 +58,7 @@ def find_many(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[in
             f" SELECT job_id, NULL, NULL, {dialect.raw('value')} FROM rowlock_result"
             f" WHERE job_id {these} AND expires_at > {dialect.callers_now(db)}"
         )
-        for row in fetch(conn, text(statement), db.now_params()):
+        for row in fetch(conn, uncached(statement), db.now_params()):
             if row.state is None:
                 found[row.id] = found[row.id]._replace(value=row.result)
             else:

@@ -27,7 +27,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import announced_since
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import JobVersion, as_str
+from rowlock.store.types import JobVersion, as_str, uncached
 from rowlock.store.utc_datetime import LATEST
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
@@ -246,7 +246,7 @@ def job_states(conn: Connection, db: SqlContext, job_ids: Iterable[int | None]) 
     """Return each job's state by id. Deleted jobs are omitted."""
     query = f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE id "
     chunks = _chunks([each for each in job_ids if each is not None])
-    return {row.id: State(row.state) for ids in chunks for row in fetch(conn, text(query + db.dialect.in_ids(ids)))}
+    return {row.id: State(row.state) for ids in chunks for row in fetch(conn, uncached(query + db.dialect.in_ids(ids)))}
 
 
 # --- locking ---------------------------------------------------------------------------------------------------
@@ -263,9 +263,9 @@ def lock_or_create(conn: Connection, db: SqlContext, name: str) -> Row | None:
     # On MySQL, two callers deadlock if they lock a missing row and then insert, or update after a failed insert.
     upsert = text(
         "INSERT INTO rowlock_schedule (id, request, timing, backlog, cursor_at, updated_at)"
-        f" VALUES ('{id_of(name)}', '', '', '', :now, :now) {db.dialect.or_update('id', 'updated_at')}"
+        f" VALUES (:id, '', '', '', :now, :now) {db.dialect.or_update('id', 'updated_at')}"
     )
-    conn.execute(upsert, {"now": db.dialect.to_db(db.clock.host_now())})
+    conn.execute(upsert, {"id": id_of(name), "now": db.dialect.to_db(db.clock.host_now())})
     [row] = lock(conn, [name])
     return row if row.name else None
 
@@ -326,7 +326,6 @@ def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> No
                 changes += f", last_run_at = :run_at, max_job_id = {newest}, recent_ids = CASE id {cases} END"
             hint = db.dialect.index_hints.by_id if db.dialect.row_locks else ""
             conn.execute(
-                text(f"UPDATE rowlock_schedule {hint} SET {changes} WHERE id IN ({','.join(ids)})"),
+                uncached(f"UPDATE rowlock_schedule {hint} SET {changes} WHERE id IN ({','.join(ids)})"),
                 {"cursor_at": cursor_at, "next_at": next_at, "run_at": last_run_at},
-                execution_options={"compiled_cache": None},
             )

@@ -25,6 +25,7 @@ from rowlock.store.admin.requeue import UNSEEN, Holders, Requeued, Row, held_out
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.operation import On, Operation, Step
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -225,11 +226,11 @@ def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequen
     """Return the `ids` that still match the filter. Lock the jobs first, so that they can't change after this check."""
     wanted: list[Any] = conditions(conn, db, replace(filter, state=None))
     if filter.state is not None:
-        wanted.append(text(db.dialect.is_still(filter.state)))
+        wanted.append(uncached(db.dialect.is_still(filter.state)))
     if not wanted or not ids:
         return set(ids)
-    found = select(column("id", BigInteger)).select_from(text(f"rowlock_job {db.dialect.index_hints.by_id}"))
-    return set(conn.execute(found.where(text(f"id {db.dialect.in_ids(ids)}"), *wanted)).scalars())
+    found = select(column("id", BigInteger)).select_from(uncached(f"rowlock_job {db.dialect.index_hints.by_id}"))
+    return set(conn.execute(found.where(uncached(f"id {db.dialect.in_ids(ids)}"), *wanted)).scalars())
 
 
 def audit_context_of(filter: Filter) -> dict[str, object]:
@@ -244,7 +245,7 @@ def audit_context_of(filter: Filter) -> dict[str, object]:
 def _check(conn: Connection, change: Change, id: int) -> None:
     if not 0 <= id <= MAX_ID:  # outside the bigint range
         raise no_record(change.db, id)
-    row = conn.execute(text(f"SELECT {_columns(change.db)} FROM rowlock_job WHERE id = {id}")).first()
+    row = conn.execute(text(f"SELECT {_columns(change.db)} FROM rowlock_job WHERE id = :id"), {"id": id}).first()
     if row is None:
         raise no_record(change.db, id)
     if why := change.why_not(row):
@@ -294,5 +295,5 @@ def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -
     columns = _columns(change.db)
     still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
-    rows = fetch(conn, text(f"{statement} {dialect.skip_locked() if lock else ''}"))
+    rows = fetch(conn, uncached(f"{statement} {dialect.skip_locked() if lock else ''}"))
     return [Row(id=row.id, names=change.names(row), key=row.key) for row in rows if not change.why_not(row)]

@@ -13,6 +13,7 @@ from sqlalchemy import BigInteger, ColumnElement, column, literal_column, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -106,5 +107,5 @@ def _ids(
     limit: int,
 ) -> list[int]:
     table, state = source
-    found = select(_id).select_from(text(table)).where(text(state), *wanted).order_by(order)
+    found = select(_id).select_from(text(table)).where(uncached(state), *wanted).order_by(order)
     return list(conn.execute(found.limit(literal_column(str(limit)))).scalars())

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState
@@ -29,6 +28,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import AS_CANCELLED
 from rowlock.store.jobs.freed_keys import remember
 from rowlock.store.operation import On, Operation, Step
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -113,7 +113,7 @@ def _batch(
 
 
 def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
-    statement = text(f"SELECT id, state FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}")
+    statement = uncached(f"SELECT id, state FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}")
     return {row.id: row.state for row in fetch(conn, statement)}
 
 
@@ -154,7 +154,7 @@ def _locked(conn: Connection, db: Database, ids: set[int]) -> States:
     return {
         row.id: row.state
         for row in fetch(
-            conn, text(f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE {condition}")
+            conn, uncached(f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE {condition}")
         )
     }
 
@@ -165,5 +165,5 @@ def _end(conn: Connection, db: Database, ids: Sequence[int]) -> int:
     change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
     condition = f"id {db.dialect.in_ids(ids)} AND {db.dialect.is_still('pending')}"
     return conn.execute(
-        text(f"UPDATE rowlock_job {db.dialect.index_hints.by_id} SET {change} WHERE {condition}"), db.now_params()
+        uncached(f"UPDATE rowlock_job {db.dialect.index_hints.by_id} SET {change} WHERE {condition}"), db.now_params()
     ).rowcount

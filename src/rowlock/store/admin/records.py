@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import BigInteger, ColumnElement, Row, column, literal_column, select, text
+from sqlalchemy import BigInteger, ColumnElement, Row, column, literal_column, select
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
@@ -22,7 +22,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.failed_attempts import locations_of
 from rowlock.store.feature import JobSet, feature_named
-from rowlock.store.types import as_str
+from rowlock.store.types import as_str, uncached
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
@@ -201,7 +201,7 @@ def listed(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[JobReco
 def _shown(conn: Connection, db: SqlContext, ids: Sequence[int], wanted: Sequence[ColumnElement[bool]]) -> list[Any]:
     rows: list[Any] = []
     for start in range(0, len(ids), db.dialect.max_batch):
-        part = text(f"id {db.dialect.in_ids(ids[start : start + db.dialect.max_batch])}")
+        part = uncached(f"id {db.dialect.in_ids(ids[start : start + db.dialect.max_batch])}")
         rows += conn.execute(select(*_SHOWN).where(part, *wanted).order_by(schema.job.c.id.desc())).all()
     return rows
 

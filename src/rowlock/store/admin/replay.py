@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from sqlalchemy import func, select, text
+from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
@@ -18,7 +18,7 @@ from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import possibly_unserved
-from rowlock.store.types import JobVersion
+from rowlock.store.types import JobVersion, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -90,6 +90,6 @@ class Purge(Change):
             still = dialect.is_still(*DEAD_LETTERS)
             for feature in self.db.features:
                 feature.before_delete(conn, self.db, ids)
-            conn.execute(text(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))
+            conn.execute(uncached(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))
             failed_attempts.delete_of(conn, self.db, ids)
         return Requeued(ids, {}, {})

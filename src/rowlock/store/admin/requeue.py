@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
@@ -19,7 +18,7 @@ from rowlock.store.db import database_now, savepoint
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
-from rowlock.store.types import UNPARK, Found
+from rowlock.store.types import UNPARK, Found, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -133,7 +132,7 @@ class Requeue:
         statement = _BACK.format(run_at=_RUN_AT, ids=ids, still=still, more=self._more, hint=dialect.index_hints.by_id)
         try:
             with savepoint(conn, self._db):
-                conn.execute(text(statement), {"now": dialect.to_db(database_now(conn, self._db))})
+                conn.execute(uncached(statement), {"now": dialect.to_db(database_now(conn, self._db))})
                 # Delete stale cancel requests, or they would cancel the requeued job.
                 forget(conn, self._db, cancel_requested(conn, self._db, [row.id for row in rows]))
         except DBAPIError as error:

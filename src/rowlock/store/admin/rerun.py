@@ -9,7 +9,7 @@ from itertools import groupby
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
-from sqlalchemy import ColumnElement, column, func, select, text
+from sqlalchemy import ColumnElement, column, func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
@@ -24,6 +24,7 @@ from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.operation import Operation, Step
+from rowlock.store.types import uncached
 
 _STRINGS = ("job", "fingerprint", "payload", "key", "queue", "headers", "lock_name", "limit_name")
 
@@ -81,7 +82,7 @@ class Rerun(RunAgain):
         )
         return [
             SimpleNamespace(**{name: _decoded(value) for name, value in row._asdict().items()})
-            for row in fetch(conn, text(statement))
+            for row in fetch(conn, uncached(statement))
         ]
 
 

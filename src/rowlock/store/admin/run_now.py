@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from sqlalchemy import ColumnElement, column, text
+from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
@@ -16,7 +16,7 @@ from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import Holders, Requeued, Row
 from rowlock.store.db import database_now
 from rowlock.store.operation import Operation, Step
-from rowlock.store.types import UNPARK
+from rowlock.store.types import UNPARK, uncached
 from rowlock.store.utc_datetime import Instant
 
 
@@ -51,5 +51,5 @@ class RunNow(Change):
                 f"UPDATE rowlock_job {dialect.index_hints.by_id} SET run_at = :now, {UNPARK}"
                 f" WHERE id {dialect.in_ids(ids)} AND {dialect.is_still(State.PENDING)}"
             )
-            conn.execute(text(statement), {"now": dialect.to_db(self._now)})
+            conn.execute(uncached(statement), {"now": dialect.to_db(self._now)})
         return Requeued(ids, {}, {})

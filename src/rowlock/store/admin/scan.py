@@ -9,7 +9,7 @@ from dataclasses import replace
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import Text, and_, case, column, func, select, text, true
+from sqlalchemy import Text, and_, case, column, func, select, true
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Phase, State
@@ -20,6 +20,7 @@ from rowlock.store.admin.records import MAX_ID, Filter, JobRecord, Page, conditi
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -114,7 +115,7 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
     while sources:
         started = monotonic()
         for names, source in list(sources.items()):
-            sample = jobs.select_from(text(f"{source} LIMIT {size}")).subquery()
+            sample = jobs.select_from(uncached(f"{source} LIMIT {size}")).subquery()
             rows = fetch(conn, select(sample.c.matched, func.count().label("jobs")).group_by(sample.c.matched))
             counts = {row.matched: row.jobs for row in rows}
             complete = sum(counts.values()) < size

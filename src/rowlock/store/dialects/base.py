@@ -213,7 +213,7 @@ class Dialect(ABC):
         return f"ON CONFLICT ({key}) DO UPDATE SET {changes}"
 
     def in_ids(self, ids: Sequence[int]) -> str:
-        """Return an `IN (ids)` condition that uses the primary key for any number of ids."""
+        """Return an `IN (ids)` condition that uses the primary key for any number of ids. Send it with `uncached`."""
         return f"IN ({','.join(map(str, ids))})"
 
     def jobs_in_ranges(self, columns: str, ranges: Sequence[range]) -> str:

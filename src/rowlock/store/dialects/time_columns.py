@@ -16,6 +16,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.types import TypeDecorator, UserDefinedType
 
 from rowlock.model.columns import underlying_type
+from rowlock.store.types import uncached
 
 Key = tuple[Any, ...]
 """A row's primary key values, converted by the columns' SQLAlchemy types."""
@@ -80,7 +81,7 @@ class TimeColumns:
         if ids is None:
             return columns[0].in_([key[0] for key in keys])
         # Not a Boolean literal: without native booleans, SQLAlchemy appends `= 1`, which defeats the index.
-        return cast("ColumnElement[bool]", sa.text(ids.replace(":", "\\:")))
+        return cast("ColumnElement[bool]", uncached(ids.replace(":", "\\:")))
 
     def without_index(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]

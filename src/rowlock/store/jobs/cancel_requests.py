@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, save
-from rowlock.store.types import Rescued
+from rowlock.store.types import Rescued, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -48,7 +47,7 @@ def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> 
 def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Delete the cancel requests of these jobs."""
     if ids:
-        conn.execute(text(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
+        conn.execute(uncached(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
 
 
 def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> CancelledPage:
@@ -57,7 +56,7 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
     A job that succeeded, or whose handler returned `Dead`, keeps its state. All others become cancelled.
     """
     page = fetch(
-        conn, text(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
+        conn, uncached(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
     )
     ids = [row.id for row in page]
     following = ids[-1] if len(ids) == PAGE else None
@@ -65,7 +64,7 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
         return CancelledPage([], None)
     # Select the lease check as a column. In the WHERE clause, it could make the optimizer scan all running jobs.
     statement = f"SELECT id, {_held(db)} AS is_held FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
-    held: dict[int, bool | None] = {row.id: row.is_held for row in fetch(conn, text(statement), db.now_params())}
+    held: dict[int, bool | None] = {row.id: row.is_held for row in fetch(conn, uncached(statement), db.now_params())}
     loose = [id_ for id_ in ids if not held.get(id_)]
     if not loose:
         return CancelledPage([], following)
@@ -78,14 +77,14 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
     # Lock the requests with SKIP LOCKED, so that the DELETE can't block on a concurrent cancel. Lock the jobs too, so
     # that they can't be replayed meanwhile.
     skip, in_ids = db.dialect.skip_locked(), db.dialect.in_ids
-    ids = [row.id for row in fetch(conn, text(f"SELECT id FROM rowlock_cancel WHERE id {in_ids(loose)} {skip}"))]
+    ids = [row.id for row in fetch(conn, uncached(f"SELECT id FROM rowlock_cancel WHERE id {in_ids(loose)} {skip}"))]
     if not ids:
         return []
     statement = (
         f"SELECT id, job, queue, attempt, state, error_category FROM rowlock_job {db.dialect.index_hints.by_id}"
         f" WHERE id {in_ids(ids)} AND NOT {_held(db)} {skip}"
     )
-    rows = fetch(conn, text(statement), db.now_params())
+    rows = fetch(conn, uncached(statement), db.now_params())
     ending = [row for row in rows if not _complete(row.state, row.error_category)]
     if ending:
         # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the token
@@ -95,7 +94,7 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
             " SET token = CASE WHEN state = 'running' THEN NULL ELSE token END,"
             f" {AS_CANCELLED.format(now=db.dialect.now(db))} WHERE id {in_ids([row.id for row in ending])}"
         )
-        conn.execute(text(change), db.now_params())
+        conn.execute(uncached(change), db.now_params())
         save(conn, db, [row.id for row in ending if row.state == State.RUNNING], LOST)
     forget(conn, db, {row.id for row in rows} | (set(ids) - there))
     return [

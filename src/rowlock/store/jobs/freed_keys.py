@@ -10,10 +10,10 @@ import weakref
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
+from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -46,4 +46,4 @@ def freed(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     if not own:
         return own
     statement = f"SELECT id FROM rowlock_job WHERE id {db.dialect.in_ids(sorted(own))} AND state = 'cancelled'"
-    return {row.id for row in fetch(conn, text(statement))}
+    return {row.id for row in fetch(conn, uncached(statement))}

@@ -23,7 +23,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import DueRange, due_ranges
-from rowlock.store.types import ByVersion, JobVersion, Rescued
+from rowlock.store.types import ByVersion, JobVersion, Rescued, uncached
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 if TYPE_CHECKING:
@@ -163,11 +163,11 @@ def _block(
 ) -> list[Rescued]:
     with db.transaction(conn):
         oldest = f"SELECT id, queue, attempt {due.sql} LIMIT {limit} {db.dialect.skip_locked()}"
-        rows = fetch(conn, text(oldest), due.values)
+        rows = fetch(conn, uncached(oldest), due.values)
         if not rows:
             return []
         conn.execute(
-            text(
+            uncached(
                 f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
                 f" SET state = 'blocked', error_category = '{category}',"
                 f" error_class = NULL, error_summary = NULL, finished_at = {db.dialect.now(db)}"

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.types import LeaseRef, Renewal
+from rowlock.store.types import LeaseRef, Renewal, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -48,7 +47,7 @@ def valid_leases(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, st
 
 
 def _running(conn: Connection, db: SqlContext, ids: list[int]) -> list[Any]:
-    statement = text(
+    statement = uncached(
         f"SELECT id, token FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
         f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.callers_now(db)}"
     )

@@ -15,7 +15,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, lost_before, save
-from rowlock.store.types import ISOLATE, Rescued
+from rowlock.store.types import ISOLATE, Rescued, uncached
 from rowlock.store.workers import write_end
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iter
 
 
 def _lock(conn: Connection, db: SqlContext, ids: list[int], condition: str) -> list[Any]:
-    statement = text(
+    statement = uncached(
         f"SELECT id, job, queue, attempt, max_attempts FROM rowlock_job {db.dialect.index_hints.by_id}"
         f" WHERE id {db.dialect.in_ids(ids)} AND {condition} {db.dialect.skip_locked()}"
     )
@@ -118,7 +118,7 @@ def _move(
     if not rows:
         return
     ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
-    statement = text(
+    statement = uncached(
         f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
         f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
         f" WHERE id {db.dialect.in_ids([row.id for row in rows])} AND {db.dialect.is_still('pending', 'running')}"

@@ -12,7 +12,6 @@ from datetime import datetime
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
@@ -22,7 +21,7 @@ from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled
 from rowlock.store.feature import Attached
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.renew import valid_leases
-from rowlock.store.types import FencedUpdate, SettleResult
+from rowlock.store.types import FencedUpdate, SettleResult, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -213,7 +212,7 @@ def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int
     if not pairs:
         return {}
     tokens = dict(pairs)
-    statement = text(
+    statement = uncached(
         f"SELECT id, token, state FROM rowlock_job WHERE id {db.dialect.in_ids(list(tokens))} AND state <> 'running'"
     )
     return {row.id: row.state for row in conn.execute(statement) if tokens[row.id] == row.token}

@@ -26,7 +26,7 @@ from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source
+from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -173,9 +173,11 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         for start in range(0, len(ids), dialect.max_batch):
             part = dialect.in_ids(ids[start : start + dialect.max_batch])
             lock = f"SELECT id FROM {table} WHERE id {part} AND {dialect.is_still('pending')} {dialect.skip_locked()}"
-            if held := [row.id for row in fetch(conn, text(lock))]:
+            if held := [row.id for row in fetch(conn, uncached(lock))]:
                 keys = " ".join(f"WHEN {id_} THEN '{lists[id_].wait_key}'" for id_ in held)
-                conn.execute(text(f"UPDATE {table} SET wait_key = CASE id {keys} END WHERE id {dialect.in_ids(held)}"))
+                conn.execute(
+                    uncached(f"UPDATE {table} SET wait_key = CASE id {keys} END WHERE id {dialect.in_ids(held)}")
+                )
                 skipped.difference_update(held)
         return skipped
 

@@ -30,6 +30,7 @@ from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
 from rowlock.store.sessions.protocols import Skip, Values
+from rowlock.store.types import uncached
 
 
 class Timing(NamedTuple):
@@ -80,7 +81,7 @@ class TableQueue:
     def in_ms(self, db: SqlContext, column: Column[Any], milliseconds: int) -> Any:
         """Return the time `milliseconds` from now, as a value for `column`. The clock is read with the row locked."""
         if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
-            return sa.text(db.dialect.plus_ms(db.dialect.now(db), str(int(milliseconds))))
+            return uncached(db.dialect.plus_ms(db.dialect.now(db), str(int(milliseconds))))
         return accepted(column, db.clock.host_now() + timedelta(milliseconds=milliseconds))
 
     def unit(self, conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
