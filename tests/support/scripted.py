@@ -48,9 +48,16 @@ class ScriptedDatabase:
             one_writer=False,
             max_batch=500,
             from_db=lambda value: value,
-            errors=SimpleNamespace(is_conflict=lambda _error: False, is_lock_timeout=lambda _error: False),
+            errors=SimpleNamespace(
+                is_conflict=lambda _error: False,
+                is_lock_timeout=lambda _error: False,
+                is_transient=lambda _error: False,
+            ),
         )
         self.clock = SimpleNamespace(host_now=lambda: NOW, bound=None)
+
+    def within(self, seconds: float) -> asyncio.Timeout:
+        return asyncio.timeout(seconds)
 
     def expire_connections(self) -> None:
         """There are no connections."""

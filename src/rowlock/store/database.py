@@ -114,7 +114,7 @@ class Database(SqlContext):
 
     def driver_problem(self, *, is_async: bool = False) -> str | None:
         """Return an error message if a driver is missing or a URL option is unsupported, otherwise None."""
-        needs_url = is_async if self.dialect.one_writer else not given_engines(self.target)
+        needs_url = not given_engines(self.target) if self.dialect.has_server else is_async
         try:
             if needs_url:
                 self.dialect.connector.recipe(self, is_async=is_async)
@@ -283,7 +283,7 @@ class Database(SqlContext):
     @property
     def _pools_async_blocks(self) -> bool:
         # Connecting to SQLite is cheap, and an open aiosqlite connection's thread can block process exit.
-        return not self.dialect.one_writer
+        return self.dialect.has_server
 
     # --- engines ------------------------------------------------------------------------------------------
 

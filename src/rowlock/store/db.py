@@ -195,9 +195,21 @@ class SqlContext:
         """Return whether `transaction` is open on this connection."""
         return bool(conn.info.get("rowlock_transaction"))
 
+    def within(self, seconds: float) -> asyncio.Timeout:
+        """Return a timeout for the server's responses.
+
+        It never expires on SQLite, which has its own busy timeout, and whose thread can't be interrupted.
+        """
+        return asyncio.timeout(seconds if self.dialect.has_server else None)
+
+    @property
+    def uses_server_clock(self) -> bool:
+        """Whether the time comes from the database's server. With a test clock and on SQLite, it comes from Python."""
+        return self.clock.bound is None and self.dialect.has_server
+
     def now_params(self) -> dict[str, Any]:
         """Return the `rl_now` parameter if the time comes from Python (a test clock, or SQLite), otherwise `{}`."""
-        if self.clock.bound is None and not self.dialect.one_writer:
+        if self.uses_server_clock:
             return {}
         return {"rl_now": self.dialect.to_db(self.clock.host_now())}
 

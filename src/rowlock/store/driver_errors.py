@@ -95,7 +95,7 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
         look_at = _LOGIN
     if _is_from_driver(db, error):
         # A Galera node that is losing its quorum answers even a session's first reads with a lock timeout.
-        is_temporary = isinstance(error, OSError) or _is_contention(db, error)
+        is_temporary = isinstance(error, OSError) or db.dialect.errors.is_transient(error)
         if not is_temporary and db.dialect.errors.is_statement_fault(error):
             look_at = look_at or _LOGIN
     else:
@@ -189,11 +189,7 @@ def inactive_transaction_error(error: InvalidRequestError, what: str) -> Rowlock
 
 def _is_refusal(db: SqlContext, error: DBAPIError) -> bool:
     """Return whether the error is a refused connection, rather than a failed statement, deadlock or lock timeout."""
-    return error.statement is None and not _is_contention(db, error)
-
-
-def _is_contention(db: SqlContext, error: BaseException) -> bool:
-    return db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error)
+    return error.statement is None and not db.dialect.errors.is_transient(error)
 
 
 def is_outage(db: SqlContext, error: BaseException) -> bool:
@@ -204,7 +200,7 @@ def is_outage(db: SqlContext, error: BaseException) -> bool:
         return False
     if error.connection_invalidated:
         return True
-    if _is_contention(db, error):
+    if db.dialect.errors.is_transient(error):
         return False
     # Drivers use different classes for "read-only" and "disk full". asyncpg raises a generic one for most errors.
     vague = isinstance(error, InterfaceError | OperationalError | InternalError) or type(error) is DBAPIError

@@ -79,7 +79,7 @@ class _OwnEngine(Engine):
         try:
             return super().raw_connection()
         except Exception as error:
-            if self._db.dialect.one_writer or isinstance(error, RowlockError | PoolerFound):
+            if not self._db.dialect.has_server or isinstance(error, RowlockError | PoolerFound):
                 raise
             if not is_bad_dsn(self._db, error):
                 raise connect_failed(self._db, error) from error
@@ -146,7 +146,7 @@ def _given(db: SqlContext, target: Target, *, is_async: bool) -> Engine | None:
     for engine in engines:
         if engine.dialect.is_async == is_async:
             return engine
-    return engines[0] if engines and not db.dialect.one_writer else None  # a SQLite file is opened by its path
+    return engines[0] if engines and db.dialect.has_server else None  # a SQLite file is opened by its path
 
 
 def _from_url(db: SqlContext, *, is_async: bool, **options: Any) -> Engine | None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import Select, func, select
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.db import database_now
@@ -100,10 +101,10 @@ def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters
     rows = sorted(by_id.items())  # all workers lock the rows in the same order
     insert = f"INSERT INTO rowlock_history (id, at, minutes, queue, job, {', '.join(Counters._fields)})"
     upsert = db.dialect.or_increment("rowlock_history", "id", *Counters._fields)
-    for start in range(0, len(rows), _ROWS_PER_INSERT):
+    for part in batched(rows, _ROWS_PER_INSERT):
         values: list[str] = []
         params: dict[str, Any] = {}
-        for n, (id, (width, queue, job)) in enumerate(rows[start : start + _ROWS_PER_INSERT]):
+        for n, (id, (width, queue, job)) in enumerate(part):
             numbers = ", ".join(map(str, new[queue, job]))
             values.append(f"({id}, :at{n}, {width.seconds // 60}, :queue{n}, :job{n}, {numbers})")
             params |= {f"at{n}": db.dialect.to_db(bucket_start(at, width)), f"queue{n}": queue, f"job{n}": job}

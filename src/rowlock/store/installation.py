@@ -90,6 +90,6 @@ def _wrong_database_error(conn: Connection, db: Database) -> WrongDatabase:
 
 def _address(url: URL, schema: str | None = None) -> str:
     """Return the database address for messages. Make SQLite paths absolute, because relative paths are ambiguous."""
-    if dialect_for(url).one_writer and url.database and not url.database.startswith((":", "file:")):
+    if not dialect_for(url).has_server and url.database and not url.database.startswith((":", "file:")):
         url = url.set(database=str(Path(url.database).absolute()))
     return address(url, schema)

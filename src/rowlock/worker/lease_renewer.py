@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
 from rowlock.store.types import LeaseRef
 from rowlock.worker import fault_points
@@ -124,7 +125,7 @@ class RenewedLeases(Service):
 
     def _batches(self, attempts: Sequence[Attempt]) -> Iterable[Sequence[Attempt]]:
         max_batch = self.db.dialect.max_batch
-        return (attempts[start : start + max_batch] for start in range(0, len(attempts), max_batch))
+        return batched(attempts, max_batch)
 
     async def _renew(self, batch: Sequence[Attempt]) -> None:
         sent = monotonic()

@@ -16,14 +16,9 @@ RETRY_S = 0.5
 
 
 async def bounded(db: Database, statement: Coroutine[Any, Any, T], seconds: float) -> T:
-    """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable.
-
-    There is no timeout on SQLite, which has its own busy timeout and whose thread can't be interrupted.
-    """
-    if db.dialect.one_writer:
-        return await statement
+    """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable."""
     try:
-        async with asyncio.timeout(seconds):
+        async with db.within(seconds):
             return await statement
     except TimeoutError:
         raise no_answer(db, seconds) from None

@@ -17,6 +17,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState, NotFound
 from rowlock.features.batches.ended import BatchEnded
+from rowlock.model.batched import batched
 from rowlock.model.batches import Batch
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
@@ -134,8 +135,8 @@ def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]
     """Add jobs to batches. `members` are pairs of a batch and an id. Existing members are unchanged."""
     added_by = {(batch.id, id): "NULL" if batch.member is None else int(batch.member) for batch, id in members}
     pairs = sorted(added_by)
-    for start in range(0, len(pairs), CHUNK):
-        rows = ", ".join(f"({batch}, {id}, {added_by[batch, id]})" for batch, id in pairs[start : start + CHUNK])
+    for part in batched(pairs, CHUNK):
+        rows = ", ".join(f"({batch}, {id}, {added_by[batch, id]})" for batch, id in part)
         there = db.dialect.or_update("batch, job_id", "job_id")
         conn.exec_driver_sql(f"INSERT INTO rowlock_batch_job (batch, job_id, added_by) VALUES {rows} {there}")
 

@@ -115,6 +115,6 @@ def _merge(conn: Connection, db: SqlContext, key_hashes: Collection[str], *, pro
         return None
     except DBAPIError as error:
         errors = db.dialect.errors
-        if not (errors.is_lock_timeout(error) or errors.is_conflict(error)) or db.in_transaction(conn):
+        if not errors.is_transient(error) or db.in_transaction(conn):
             raise
         return None

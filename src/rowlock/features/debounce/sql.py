@@ -11,6 +11,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
@@ -44,7 +45,7 @@ def key_hash(key: str) -> str:
 
 def _chunks(values: Collection[T]) -> Iterator[list[T]]:
     ordered = sorted(values)
-    return (ordered[start : start + PAGE] for start in range(0, len(ordered), PAGE))
+    return batched(ordered, PAGE)
 
 
 # --- calls --------------------------------------------------------------------------------------------------------

@@ -45,16 +45,14 @@ SELECT id, expires_at FROM rowlock_job {db.dialect.force_index("rowlock_job_expi
 
 def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> list[Rescued]:
     dialect, params = db.dialect, {"now": db.dialect.to_db(now)}
-    table = f"rowlock_job {dialect.index_hints.by_id}"
     # Check again while locking: a job may have been claimed, or been given a later expiry time.
-    lock = f"""
-SELECT id, job, queue, attempt FROM {table}
- WHERE id {dialect.in_ids(ids)} AND {dialect.is_still("pending")} AND expires_at <= :now {dialect.skip_locked()}"""
+    jobs = dialect.select_jobs("id, job, queue, attempt", ids, "pending")
+    lock = f"{jobs} AND expires_at <= :now {dialect.skip_locked()}"
     with db.transaction(conn):
         if rows := fetch(conn, uncached(lock), params):
-            cancel = f"""
-UPDATE {table} SET state = 'cancelled', finished_at = :now,
-       error_category = '{ErrorCategory.EXPIRED}', error_class = NULL, error_summary = NULL
- WHERE id {dialect.in_ids([row.id for row in rows])}"""
-            conn.execute(uncached(cancel), params)
+            cancel = (
+                f"state = 'cancelled', finished_at = :now, error_category = '{ErrorCategory.EXPIRED}',"
+                " error_class = NULL, error_summary = NULL"
+            )
+            conn.execute(uncached(dialect.update_jobs(cancel, [row.id for row in rows])), params)
     return [Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.EXPIRED) for row in rows]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import database_now
@@ -51,8 +52,8 @@ def find(conn: Connection, db: SqlContext, id: int) -> Found:
 def find_many(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, Found]:
     """`find` for each id. One statement reads both the state and the result of a job, so they are consistent."""
     found, wanted, dialect = dict.fromkeys(ids, Found(None, None, None)), sorted(ids), db.dialect
-    for start in range(0, len(wanted), dialect.max_batch):
-        these = dialect.in_ids(wanted[start : start + dialect.max_batch])
+    for part in batched(wanted, dialect.max_batch):
+        these = dialect.in_ids(part)
         statement = (
             f"SELECT id, job, state, NULL AS result FROM rowlock_job WHERE id {these} UNION ALL"
             f" SELECT job_id, NULL, NULL, {dialect.raw('value')} FROM rowlock_result"

@@ -17,6 +17,7 @@ from rowlock.features.retention.reports import SweepReport, TableSweep
 from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
+from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker import fault_points
@@ -172,8 +173,7 @@ class Sweep:
         if scan.subject.guards:
             keys = await self._allowed(scan, keys)
         gone = 0
-        for start in range(0, len(keys), DELETE_CHUNK):
-            piece = keys[start : start + DELETE_CHUNK]
+        for piece in batched(keys, DELETE_CHUNK):
             begun = monotonic()
             gone += await self._take(scan, piece)
             if self._paced:

@@ -16,6 +16,7 @@ from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.dispatch import Dispatched, Dispatcher, InsertError
 from rowlock.features.schedules.resolver import ADVICE, NAME_TAKEN, NAME_TAKEN_ADVICE, Resolver, is_name_taken, reason
 from rowlock.features.schedules.sql import Fault, Position
+from rowlock.model.batched import batched
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.database import Database
@@ -132,8 +133,8 @@ class Scheduler(Service):
 
     async def _register(self, declared: Sequence[Definition]) -> None:
         follow, changed = self._resolver.follow, list[Definition]()
-        for start in range(0, len(declared), 100):  # each call must end within the service's timeout
-            changed += await self.query(self.db.arun(changes.register, declared[start : start + 100], follow=follow))
+        for part in batched(declared, 100):  # each call must end within the service's timeout
+            changed += await self.query(self.db.arun(changes.register, part, follow=follow))
         for each in changed:
             if each in self._changed:
                 continue

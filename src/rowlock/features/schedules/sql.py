@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from enum import StrEnum
 from hashlib import sha256
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from sqlalchemy import Select, String, cast, func, or_, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.schedules.calls import decode_call
+from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.model.settlement import State
 from rowlock.store import schema
@@ -31,7 +32,6 @@ from rowlock.store.types import JobVersion, as_str, uncached
 from rowlock.store.utc_datetime import LATEST
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
-T = TypeVar("T")
 RECENT_RUNS = 10
 ACTIVE = (State.PENDING, State.RUNNING)
 _CHUNK = 250
@@ -164,16 +164,12 @@ def _rows(conn: Connection, statement: Select[Any]) -> list[Row]:
     return [Row(id, as_str(name), as_str(job), *rest) for id, name, job, *rest in fetch(conn, statement)]
 
 
-def _chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    return (items[start : start + _CHUNK] for start in range(0, len(items), _CHUNK))
-
-
 # --- reading ---------------------------------------------------------------------------------------------------
 
 
 def read(conn: Connection, _db: SqlContext, names: Iterable[str]) -> dict[str, Row]:
     """Return the rows with these names, by name."""
-    chunks = _chunks([id_of(name) for name in names])
+    chunks = batched([id_of(name) for name in names], _CHUNK)
     return {row.name: row for ids in chunks for row in _rows(conn, _SELECT.where(c.id.in_(ids)))}
 
 
@@ -244,9 +240,9 @@ def announced(conn: Connection, now: datetime) -> Collection[JobVersion]:
 
 def job_states(conn: Connection, db: SqlContext, job_ids: Iterable[int | None]) -> dict[int | None, State]:
     """Return each job's state by id. Deleted jobs are omitted."""
-    query = f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE id "
-    chunks = _chunks([each for each in job_ids if each is not None])
-    return {row.id: State(row.state) for ids in chunks for row in fetch(conn, uncached(query + db.dialect.in_ids(ids)))}
+    chunks = batched([each for each in job_ids if each is not None], _CHUNK)
+    queries = (uncached(db.dialect.select_jobs("id, state", ids)) for ids in chunks)
+    return {row.id: State(row.state) for query in queries for row in fetch(conn, query)}
 
 
 # --- locking ---------------------------------------------------------------------------------------------------
@@ -285,7 +281,7 @@ def lock_due(conn: Connection, db: SqlContext, now: datetime, after: Position | 
 
 def update(conn: Connection, ids: Sequence[str], values: Mapping[str, Any]) -> None:
     """Set the same values in these rows."""
-    for chunk in _chunks(ids):
+    for chunk in batched(ids, _CHUNK):
         conn.execute(schema.schedule.update().where(c.id.in_(chunk)).values(dict(values)))
 
 
@@ -315,7 +311,7 @@ def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> No
         groups[each.cursor_at, each.next_at, each.last_run_at].append(each)
     for times, group in groups.items():
         cursor_at, next_at, last_run_at = (time and db.dialect.to_db(time) for time in times)
-        for chunk in _chunks(group):
+        for chunk in batched(group, _CHUNK):
             # Ids are written as literals, because thousands of parameters take longer than the statement itself.
             ids = [f"'{bytes.fromhex(each.id).hex()}'" for each in chunk]
             changes = "cursor_at = :cursor_at, next_at = :next_at, backlog = ''"

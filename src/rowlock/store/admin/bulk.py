@@ -17,6 +17,7 @@ from sqlalchemy import BigInteger, ColumnElement, column, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
+from rowlock.model.batched import batched
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
@@ -260,8 +261,8 @@ def _page(change: Change, filter: Filter, after: int, conn: Connection) -> IdPag
     ids, following = oldest_page(conn, change.db, filter, change.states, after, change.among())
     changeable: list[int] = []
     size = change.db.dialect.max_batch
-    for start in range(0, len(ids), size):
-        changeable += [row.id for row in _rows(conn, change, ids[start : start + size], lock=False)]
+    for part in batched(ids, size):
+        changeable += [row.id for row in _rows(conn, change, part, lock=False)]
     return changeable, following
 
 

@@ -150,20 +150,12 @@ def _locked(conn: Connection, db: Database, ids: set[int]) -> States:
     """Lock the jobs with SKIP LOCKED, and return their states by id."""
     if not ids:
         return {}
-    condition = f"id {db.dialect.in_ids(sorted(ids))} ORDER BY id {db.dialect.skip_locked()}"
-    return {
-        row.id: row.state
-        for row in fetch(
-            conn, uncached(f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE {condition}")
-        )
-    }
+    lock = f"{db.dialect.select_jobs('id, state', sorted(ids))} ORDER BY id {db.dialect.skip_locked()}"
+    return {row.id: row.state for row in fetch(conn, uncached(lock))}
 
 
 def _end(conn: Connection, db: Database, ids: Sequence[int]) -> int:
     """Cancel records that this transaction has locked. Return how many changed."""
     # The clock is read after the locks are held (L2).
     change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
-    condition = f"id {db.dialect.in_ids(ids)} AND {db.dialect.is_still('pending')}"
-    return conn.execute(
-        uncached(f"UPDATE rowlock_job {db.dialect.index_hints.by_id} SET {change} WHERE {condition}"), db.now_params()
-    ).rowcount
+    return conn.execute(uncached(db.dialect.update_jobs(change, ids, "pending")), db.now_params()).rowcount

@@ -11,6 +11,7 @@ from sqlalchemy import BigInteger, ColumnElement, Row, column, literal_column, s
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
+from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory, Phase, State
@@ -200,8 +201,8 @@ def listed(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[JobReco
 
 def _shown(conn: Connection, db: SqlContext, ids: Sequence[int], wanted: Sequence[ColumnElement[bool]]) -> list[Any]:
     rows: list[Any] = []
-    for start in range(0, len(ids), db.dialect.max_batch):
-        part = uncached(f"id {db.dialect.in_ids(ids[start : start + db.dialect.max_batch])}")
+    for chunk in batched(ids, db.dialect.max_batch):
+        part = uncached(f"id {db.dialect.in_ids(chunk)}")
         rows += conn.execute(select(*_SHOWN).where(part, *wanted).order_by(schema.job.c.id.desc())).all()
     return rows
 

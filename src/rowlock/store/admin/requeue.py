@@ -38,11 +38,8 @@ Holders = dict[tuple[str, str], int]
 UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
 
-_BACK = (
-    "UPDATE rowlock_job {hint} SET run_at = {run_at}, {more}, state = 'pending',"
-    " finished_at = NULL, lease_expires_at = NULL, " + UNPARK + " WHERE id {ids} AND {still}"
-)
-_RUN_AT = "CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
+_PENDING = f"state = 'pending', finished_at = NULL, lease_expires_at = NULL, {UNPARK}"
+_RUN_AT = "run_at = CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
 """The new `run_at`: now, except that a cancelled job keeps a future `run_at`.
 
 Like `more`, it must precede `state` in the SET clause, because MySQL evaluates assignments in order.
@@ -127,9 +124,8 @@ class Requeue:
     def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
         """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""
         dialect = self._db.dialect
-        ids = dialect.in_ids([row.id for row in rows])
-        still = dialect.is_still(State.BLOCKED, State.DEAD, State.CANCELLED)
-        statement = _BACK.format(run_at=_RUN_AT, ids=ids, still=still, more=self._more, hint=dialect.index_hints.by_id)
+        change = f"{_RUN_AT}, {self._more}, {_PENDING}"
+        statement = dialect.update_jobs(change, [row.id for row in rows], State.BLOCKED, State.DEAD, State.CANCELLED)
         try:
             with savepoint(conn, self._db):
                 conn.execute(uncached(statement), {"now": dialect.to_db(database_now(conn, self._db))})

@@ -47,9 +47,6 @@ class RunNow(Change):
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
         ids, dialect = [row.id for row in rows], self.db.dialect
         if ids and not dry_run:
-            statement = (
-                f"UPDATE rowlock_job {dialect.index_hints.by_id} SET run_at = :now, {UNPARK}"
-                f" WHERE id {dialect.in_ids(ids)} AND {dialect.is_still(State.PENDING)}"
-            )
+            statement = dialect.update_jobs(f"run_at = :now, {UNPARK}", ids, State.PENDING)
             conn.execute(uncached(statement), {"now": dialect.to_db(self._now)})
         return Requeued(ids, {}, {})

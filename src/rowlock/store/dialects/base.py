@@ -57,6 +57,8 @@ class Dialect(ABC):
     """Max job ids per statement."""
     one_writer: ClassVar[bool] = False
     """Whether the database allows only one write transaction at a time (SQLite)."""
+    has_server: ClassVar[bool] = True
+    """Whether the database is behind a socket and has a clock of its own. SQLite is a file that this process opens."""
     begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
     """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
@@ -216,10 +218,20 @@ class Dialect(ABC):
         """Return an `IN (ids)` condition that uses the primary key for any number of ids. Send it with `uncached`."""
         return f"IN ({','.join(map(str, ids))})"
 
+    def select_jobs(self, columns: str, ids: Sequence[int], *states: str) -> str:
+        """Return a SELECT of jobs by their primary key, if they are in one of `states`. It ends with its condition."""
+        return f"SELECT {columns} FROM rowlock_job {self.index_hints.by_id} WHERE {self._by_id(ids, states)}"
+
+    def update_jobs(self, assignments: str, ids: Sequence[int], *states: str) -> str:
+        """Return an UPDATE of the jobs that `select_jobs` finds."""
+        return f"UPDATE rowlock_job {self.index_hints.by_id} SET {assignments} WHERE {self._by_id(ids, states)}"
+
+    def _by_id(self, ids: Sequence[int], states: Sequence[str]) -> str:
+        return f"id {self.in_ids(ids)}" + (f" AND {self.is_still(*states)}" if states else "")
+
     def jobs_in_ranges(self, columns: str, ranges: Sequence[range]) -> str:
         """Return a query for the jobs whose ids are in these short, disjoint ranges."""
-        ids = self.in_ids([id for each in ranges for id in each])
-        return f"SELECT {columns} FROM rowlock_job {self.index_hints.by_id} WHERE id {ids}"
+        return self.select_jobs(columns, [id for each in ranges for id in each])
 
     def delete_by_id(self, conn: Connection, table: str, ids: Sequence[int]) -> None:
         """Delete these rows without waiting for other rows, such as uncommitted ones."""

@@ -45,6 +45,10 @@ class ErrorsHooks(ABC):
         """Return whether the error is a lock timeout."""
         return self.code(error) in self.lock_timeouts
 
+    def is_transient(self, error: BaseException) -> bool:
+        """Return whether the error is a conflict or a lock timeout, so that another try may succeed."""
+        return self.is_conflict(error) or self.is_lock_timeout(error)
+
     def is_failing(self, error: BaseException) -> bool:
         """Return whether the server reports a temporary failure, for example during a failover."""
         return False

@@ -80,21 +80,15 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
     ids = [row.id for row in fetch(conn, uncached(f"SELECT id FROM rowlock_cancel WHERE id {in_ids(loose)} {skip}"))]
     if not ids:
         return []
-    statement = (
-        f"SELECT id, job, queue, attempt, state, error_category FROM rowlock_job {db.dialect.index_hints.by_id}"
-        f" WHERE id {in_ids(ids)} AND NOT {_held(db)} {skip}"
-    )
-    rows = fetch(conn, uncached(statement), db.now_params())
+    jobs = db.dialect.select_jobs("id, job, queue, attempt, state, error_category", ids)
+    rows = fetch(conn, uncached(f"{jobs} AND NOT {_held(db)} {skip}"), db.now_params())
     ending = [row for row in rows if not _complete(row.state, row.error_category)]
     if ending:
         # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the token
         # of a settled job, and clear that of a running one (L1).
-        change = (
-            f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
-            " SET token = CASE WHEN state = 'running' THEN NULL ELSE token END,"
-            f" {AS_CANCELLED.format(now=db.dialect.now(db))} WHERE id {in_ids([row.id for row in ending])}"
-        )
-        conn.execute(uncached(change), db.now_params())
+        clear = "token = CASE WHEN state = 'running' THEN NULL ELSE token END"
+        change = f"{clear}, {AS_CANCELLED.format(now=db.dialect.now(db))}"
+        conn.execute(uncached(db.dialect.update_jobs(change, [row.id for row in ending])), db.now_params())
         save(conn, db, [row.id for row in ending if row.state == State.RUNNING], LOST)
     forget(conn, db, {row.id for row in rows} | (set(ids) - there))
     return [

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.durations import MAX_DELAY, about, whole_ms
 from rowlock.model.problems import command_hint
 from rowlock.model.validation import check_int
@@ -107,8 +108,7 @@ class Capacity:
         new = {name for name in limits if name and name not in self._starts and self._values_of(name).rate is not None}
         hashes = {self._window(name): name for name in new}
         self._starts |= dict.fromkeys(new, (0, None))
-        for start in range(0, len(hashes), self._db.dialect.max_batch):
-            part = list(hashes)[start : start + self._db.dialect.max_batch]
+        for part in batched(list(hashes), self._db.dialect.max_batch):
             counted = fetch(
                 self._conn,
                 text(

@@ -16,6 +16,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, RowlockError
+from rowlock.model.batched import batched
 from rowlock.model.durations import MAX_DELAY, whole_ms
 from rowlock.model.enqueue_options import EARLIEST, NO_ID, Enqueued, EnqueueRequest
 from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX
@@ -307,8 +308,8 @@ class Insertion:
             return  # the transaction is aborted, so its rollback removes the jobs
 
     def _delete(self, conn: Connection, ids: Sequence[int]) -> None:
-        for start in range(0, len(ids), CHUNK):
-            in_ids = self._db.dialect.in_ids(ids[start : start + CHUNK])
+        for part in batched(ids, CHUNK):
+            in_ids = self._db.dialect.in_ids(part)
             conn.exec_driver_sql(f"DELETE FROM rowlock_job WHERE id {in_ids}")
 
     def _raise_after_deadline(self) -> None:

@@ -166,15 +166,11 @@ def _block(
         rows = fetch(conn, uncached(oldest), due.values)
         if not rows:
             return []
-        conn.execute(
-            uncached(
-                f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
-                f" SET state = 'blocked', error_category = '{category}',"
-                f" error_class = NULL, error_summary = NULL, finished_at = {db.dialect.now(db)}"
-                f" WHERE id {db.dialect.in_ids([row.id for row in rows])} AND {db.dialect.is_still('pending')}"
-            ),
-            db.now_params(),
+        change = (
+            f"state = 'blocked', error_category = '{category}',"
+            f" error_class = NULL, error_summary = NULL, finished_at = {db.dialect.now(db)}"
         )
+        conn.execute(uncached(db.dialect.update_jobs(change, [row.id for row in rows], "pending")), db.now_params())
     return [Rescued(row.id, version.job, row.queue, row.attempt, State.BLOCKED, category) for row in rows]
 
 

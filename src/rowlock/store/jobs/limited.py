@@ -65,10 +65,10 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
         with db.limit_lock(conn):
             return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)
     except DBAPIError as error:
-        timeout = db.dialect.errors.is_lock_timeout(error)
-        if timeout:  # the lock's holder has stalled, so don't wait for it again on every claim
+        # The lock's holder has stalled, so don't wait for it again on every claim.
+        if db.dialect.errors.is_lock_timeout(error):
             db.pause_limited_claims(SKIP_LOCK_S)
-        if db.in_transaction(conn) or not (timeout or db.dialect.errors.is_conflict(error)):
+        if db.in_transaction(conn) or not db.dialect.errors.is_transient(error):
             raise
         return []
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.store.types import LeaseRef, Renewal, uncached
 
 if TYPE_CHECKING:
@@ -16,8 +17,8 @@ if TYPE_CHECKING:
 def renew(conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renewal:
     """Renew all leases that are still valid. Locked rows are skipped."""
     renewed: set[int] = set()
-    for start in range(0, len(leases), db.dialect.max_batch):
-        part = [lease._asdict() for lease in leases[start : start + db.dialect.max_batch]]
+    for chunk in batched(leases, db.dialect.max_batch):
+        part = [lease._asdict() for lease in chunk]
         renewed |= db.dialect.fenced_update(conn, db, _extend(db), part)
     rest = [lease for lease in leases if lease.id not in renewed]
     if not rest:
@@ -40,8 +41,8 @@ def valid_leases(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, st
     """Return the ids of the (id, token) pairs that are running, with this token and an unexpired lease."""
     tokens = dict(pairs)
     found: set[int] = set()
-    for start in range(0, len(pairs), db.dialect.max_batch):
-        ids = [id_ for id_, _ in pairs[start : start + db.dialect.max_batch]]
+    for part in batched(pairs, db.dialect.max_batch):
+        ids = [id_ for id_, _ in part]
         found |= {row.id for row in _running(conn, db, ids) if tokens[row.id] == row.token}
     return found
 

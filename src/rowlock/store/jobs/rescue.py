@@ -98,10 +98,8 @@ def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iter
 
 
 def _lock(conn: Connection, db: SqlContext, ids: list[int], condition: str) -> list[Any]:
-    statement = uncached(
-        f"SELECT id, job, queue, attempt, max_attempts FROM rowlock_job {db.dialect.index_hints.by_id}"
-        f" WHERE id {db.dialect.in_ids(ids)} AND {condition} {db.dialect.skip_locked()}"
-    )
+    jobs = db.dialect.select_jobs("id, job, queue, attempt, max_attempts", ids)
+    statement = uncached(f"{jobs} AND {condition} {db.dialect.skip_locked()}")
     return list(conn.execute(statement, db.now_params()).all())
 
 
@@ -118,11 +116,8 @@ def _move(
     if not rows:
         return
     ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
-    statement = uncached(
-        f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
-        f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
-        f" WHERE id {db.dialect.in_ids([row.id for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
-    )
+    change = f"state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
+    statement = uncached(db.dialect.update_jobs(change, [row.id for row in rows], "pending", "running"))
     conn.execute(statement, db.now_params())
 
 

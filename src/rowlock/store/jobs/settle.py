@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
@@ -60,8 +61,8 @@ def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpd
 def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
     """Return the ids that have a cancel request."""
     found: set[int] = set()
-    for start in range(0, len(ids), db.dialect.max_batch):
-        found |= cancel_requested(conn, db, ids[start : start + db.dialect.max_batch])
+    for part in batched(ids, db.dialect.max_batch):
+        found |= cancel_requested(conn, db, part)
     return found
 
 
@@ -88,8 +89,7 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
     with db.transaction(conn) if len(kinds) > 1 and db.dialect.one_writer else nullcontext():
         for kind, records in kinds.items():
             assignments = _assignments(db.dialect, kind)
-            for start in range(0, len(records), db.dialect.max_batch):
-                part = records[start : start + db.dialect.max_batch]
+            for part in batched(records, db.dialect.max_batch):
                 with db.transaction(conn) if kind.inserts_row else nullcontext():
                     held = db.dialect.fenced_update(conn, db, assignments, part, wait=wait)
                     if kind.inserts_row and held:

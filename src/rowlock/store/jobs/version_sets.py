@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.types import VersionSet, as_str
@@ -49,9 +50,9 @@ def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
     insert = "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
     refresh = db.dialect.or_update("set_id, job, fingerprint", "lease_ms", "stored_at")
     ordered = sorted(versions.lease_ms.items())  # a consistent order prevents deadlocks
-    for start in range(0, len(ordered), db.dialect.max_batch):
+    for part in batched(ordered, db.dialect.max_batch):
         rows, params = list[str](), {"set_id": versions.id, "stored_at": stored_at}
-        for n, ((job, fingerprint), lease_ms) in enumerate(ordered[start : start + db.dialect.max_batch]):
+        for n, ((job, fingerprint), lease_ms) in enumerate(part):
             rows.append(f"(:set_id, :job{n}, :fingerprint{n}, {lease_ms}, :stored_at)")
             params |= {f"job{n}": job, f"fingerprint{n}": fingerprint}
         conn.execute(text(f"{insert} VALUES {', '.join(rows)} {refresh}"), params)

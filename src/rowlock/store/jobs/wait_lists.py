@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import func, literal, select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import digest, fetch
@@ -169,15 +170,11 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         lists = {each.id: self._list_for(each) for each in blocked}
         skipped = set(lists)
         self._save(set(lists.values()))
-        ids, table = list(lists), f"rowlock_job {dialect.index_hints.by_id}"
-        for start in range(0, len(ids), dialect.max_batch):
-            part = dialect.in_ids(ids[start : start + dialect.max_batch])
-            lock = f"SELECT id FROM {table} WHERE id {part} AND {dialect.is_still('pending')} {dialect.skip_locked()}"
+        for part in batched(list(lists), dialect.max_batch):
+            lock = f"{dialect.select_jobs('id', part, 'pending')} {dialect.skip_locked()}"
             if held := [row.id for row in fetch(conn, uncached(lock))]:
                 keys = " ".join(f"WHEN {id_} THEN '{lists[id_].wait_key}'" for id_ in held)
-                conn.execute(
-                    uncached(f"UPDATE {table} SET wait_key = CASE id {keys} END WHERE id {dialect.in_ids(held)}")
-                )
+                conn.execute(uncached(dialect.update_jobs(f"wait_key = CASE id {keys} END", held)))
                 skipped.difference_update(held)
         return skipped
 
@@ -203,8 +200,8 @@ VALUES (:wait_key, :queue, :job, :fingerprint, :lock_name, :limit_name, :opens_a
 
     def _update(self, lists: Collection[WaitList], **values: object) -> None:
         keys, size = [each.wait_key for each in lists], self._db.dialect.max_batch
-        for start in range(0, len(keys), size):
-            named = schema.wait_list.c.wait_key.in_(keys[start : start + size])
+        for part in batched(keys, size):
+            named = schema.wait_list.c.wait_key.in_(part)
             self._conn.execute(schema.wait_list.update().where(named).values(values))
 
 

@@ -63,7 +63,7 @@ class Migration:
                     progress = "0 0" if progress is None else self._advance(conn, db, progress)
                     meta.write(conn, db, self.key, progress)
             except DBAPIError as error:
-                busy = db.dialect.errors.is_lock_timeout(error) or db.dialect.errors.is_conflict(error)
+                busy = db.dialect.errors.is_transient(error)
                 if not busy or time.monotonic() > deadline:
                     raise
                 online.back_off(conn)

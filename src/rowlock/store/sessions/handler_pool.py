@@ -77,7 +77,7 @@ class Handlers:
 
     def within(self, seconds: float) -> asyncio.Timeout:
         """Return a timeout for server responses. SQLite needs none, because it has its own busy timeout."""
-        return asyncio.timeout(None if self.db.dialect.one_writer else seconds)
+        return self.db.within(seconds)
 
     async def _end(self, transaction: HandlerTransaction, conn: AsyncConnection, timeout_s: float) -> None:
         def end(_: object) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rowlock.model.batched import batched
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.worker.background_service import Service
 from rowlock.worker.lease_renewer import snapshot
@@ -33,7 +34,7 @@ class Canceller(Service):
             if not (attempt.cancelled or attempt.closed) and attempt.ended is None
         }
         ids, max_batch = list(attempts), self.db.dialect.max_batch
-        for start in range(0, len(ids), max_batch):
-            for id_ in await self.query(self.db.aread(cancel_requested, ids[start : start + max_batch])):
+        for part in batched(ids, max_batch):
+            for id_ in await self.query(self.db.aread(cancel_requested, part)):
                 attempts[id_].cancel()
         return self._poll_s

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import threading
 from collections.abc import Callable, Coroutine
@@ -88,9 +87,7 @@ class Outage:
     def is_transient(self, error: BaseException) -> bool:
         """Return whether the error is transient: a deadlock or a lock timeout."""
         dialect = self.db.dialect
-        return isinstance(error, DBAPIError) and (
-            dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error)
-        )
+        return isinstance(error, DBAPIError) and dialect.errors.is_transient(error)
 
     def begun(self, loop: str, error: BaseException) -> None:
         """Record that a service is failing. The first one starts the outage."""
@@ -164,15 +161,9 @@ class ServiceHealth:
         self.answered = True
 
     async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Await a query. Raise `TimeoutError` after `seconds`, by default `timeout_s`.
-
-        There is no timeout on SQLite, which has no network and whose thread can't be interrupted.
-        """
-        if self.outage.db.dialect.one_writer:
+        """Await a query. Raise `TimeoutError` after `seconds`, by default `timeout_s`."""
+        async with self.outage.db.within(self.timeout_s if seconds is None else seconds):
             result = await statement
-        else:
-            async with asyncio.timeout(self.timeout_s if seconds is None else seconds):
-                result = await statement
         self.answered = True
         return result
 

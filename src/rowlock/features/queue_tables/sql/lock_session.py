@@ -149,9 +149,7 @@ class LockSession(HandlerTransaction):
     def _is_transient(self, error: SQLAlchemyError) -> bool:
         """Whether the error is a deadlock or a lock timeout, so that the next try may work."""
         dialect = self.db.dialect
-        return isinstance(error, DBAPIError) and (
-            dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error)
-        )
+        return isinstance(error, DBAPIError) and dialect.errors.is_transient(error)
 
     def _settle_and_commit(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         with self._joined():

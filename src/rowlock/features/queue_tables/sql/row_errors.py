@@ -29,7 +29,7 @@ log = logging.getLogger("rowlock")
 def is_refusal(db: SqlContext, error: DBAPIError) -> bool:
     """Return whether the error is permanent, that is, not an outage, a deadlock or a lock timeout."""
     dialect = db.dialect
-    return not (is_outage(db, error) or dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error))
+    return not (is_outage(db, error) or dialect.errors.is_transient(error))
 
 
 @contextmanager

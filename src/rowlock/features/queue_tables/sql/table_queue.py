@@ -80,7 +80,7 @@ class TableQueue:
 
     def in_ms(self, db: SqlContext, column: Column[Any], milliseconds: int) -> Any:
         """Return the time `milliseconds` from now, as a value for `column`. The clock is read with the row locked."""
-        if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
+        if db.uses_server_clock and is_native(column):
             return uncached(db.dialect.plus_ms(db.dialect.now(db), str(int(milliseconds))))
         return accepted(column, db.clock.host_now() + timedelta(milliseconds=milliseconds))
 
@@ -93,8 +93,7 @@ class TableQueue:
     def uses_database_clock(self, db: SqlContext) -> bool:
         """Return whether statements use the database's clock, so that their text is always the same."""
         columns = (self.column(role) for role in ("run_at", "lease"))
-        own = db.clock.bound is None and not db.dialect.one_writer
-        return own and all(column is None or is_native(column) for column in columns)
+        return db.uses_server_clock and all(column is None or is_native(column) for column in columns)
 
     # --- conditions ---------------------------------------------------------------------------------------
 
@@ -216,7 +215,7 @@ class TableQueue:
     @cached_property
     def clock(self) -> ColumnElement[Any]:
         """The SQL for the current time, for statements that never wait for a lock. NULL on SQLite or a test clock."""
-        own = self._db.clock.bound is None and not self._db.dialect.one_writer
+        own = self._db.uses_server_clock
         return sa.literal_column(self._db.dialect.callers_now(self._db)) if own else sa.null()
 
     def payload_of(self, conn: Connection, row: Any) -> Any:

@@ -23,7 +23,7 @@ _SAMPLES = {
 
 def now_for(db: SqlContext, column: Column[Any]) -> ColumnElement[Any]:
     """Return the current time in a form that the column's index can be compared with."""
-    if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
+    if db.uses_server_clock and is_native(column):
         return sa.literal_column(db.dialect.scan_now(db))
     return db.dialect.time_columns.moment(column, db.clock.host_now())
 
@@ -36,7 +36,7 @@ def passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
 def unit_of(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
     """Return the time precision that both the database column and its SQLAlchemy type support."""
     by_type = _by_type(conn, column)
-    return by_type if db.dialect.one_writer else max(by_type, _by_server(conn, column))
+    return max(by_type, _by_server(conn, column)) if db.dialect.has_server else by_type
 
 
 def rounded_up(at: datetime, unit: timedelta) -> datetime:

@@ -13,6 +13,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, EnqueueValueError
+from rowlock.model.batched import batched
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
@@ -104,8 +105,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     def _active(conn: Connection, jobs: Sequence[str], keys: Sequence[str], locking: str = "") -> Found:
         found: Found = []
         at_once = max(1, MAX_VALUES // len(jobs))
-        for start in range(0, len(keys), at_once):
-            active = [server.active_key(job, key) for job in jobs for key in keys[start : start + at_once]]
+        for part in batched(keys, at_once):
+            active = [server.active_key(job, key) for job in jobs for key in part]
             marks = ",".join(["%s"] * len(active))
             rows = conn.exec_driver_sql(
                 f"SELECT active_key, id, state FROM rowlock_job {BY_KEY} WHERE active_key IN ({marks}) {locking}",
@@ -120,8 +121,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     ) -> Found:
         wanted = [server.active_key(job, key) for job in jobs for key in keys]
         found: Found = []
-        for start in range(0, len(wanted), MAX_PROBES):
-            part = wanted[start : start + MAX_PROBES]
+        for part in batched(wanted, MAX_PROBES):
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
             rows = run(conn, sql.find_recent(len(part), self.dialect.callers_now(db)), params | db.now_params())
             found += [KeyedJob(server.key_of(row.done_key), row.id, row.state) for row in rows]
@@ -148,8 +148,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         found = self.find_active(conn, jobs, keys)
         missing = sorted(set(keys) - {job.key for job in found})
         active = [server.active_key(jobs[0], key) for key in missing]
-        for start in range(0, len(active), MAX_VALUES):
-            if self._enqueued_elsewhere(conn, active[start : start + MAX_VALUES]):
+        for part in batched(active, MAX_VALUES):
+            if self._enqueued_elsewhere(conn, part):
                 return None
         return found
 

@@ -44,6 +44,7 @@ class SQLite(Dialect):
     max_batch: ClassVar[int] = 500
     version_hint: ClassVar[str] = "INDEXED BY rowlock_job_version"
     one_writer: ClassVar[bool] = True
+    has_server: ClassVar[bool] = False
     begin: ClassVar[str] = "BEGIN IMMEDIATE"
     time_columns: ClassVar[TimeColumns] = SQLiteTimeColumns()
     index_hints: ClassVar[IndexHints] = IndexHints(by_id="NOT INDEXED", repeats=True)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.types import (
@@ -71,8 +72,7 @@ class SQLiteEnqueue(EnqueueHooks):
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         found: Found = []
-        for start in range(0, len(keys), 500):
-            part = keys[start : start + 500]
+        for part in batched(keys, 500):
             marks = [",".join("?" * len(jobs)), ",".join("?" * len(part))]
             rows = conn.exec_driver_sql(
                 f"SELECT key, id, state FROM rowlock_job WHERE job IN ({marks[0]}) AND key IN ({marks[1]})"
@@ -88,8 +88,7 @@ class SQLiteEnqueue(EnqueueHooks):
         after = to_text(db.clock.host_now() - timedelta(milliseconds=window_ms))
         found: Found = []
         for job in jobs:
-            for start in range(0, len(keys), 500):
-                part = keys[start : start + 500]
+            for part in batched(keys, 500):
                 rows = conn.exec_driver_sql(sql.find_recent(len(part)), (*part, job, after))
                 found += [KeyedJob(row.wanted_key, row.id, "succeeded") for row in rows if row.id is not None]
         return found
