@@ -1,4 +1,4 @@
-"""Named migrations of tables that are in use, the DDL as a script, and the tables of earlier builds (S1)."""
+"""Named migrations of tables that are in use, and the DDL as a script (S1)."""
 
 from __future__ import annotations
 
@@ -179,31 +179,6 @@ async def test_an_older_version_continues_unless_a_migration_breaks_it(
     for function in (migrations.verify, migrations.migrate):
         with pytest.raises(SchemaTooNew, match=r"'cleanup'.*upgrade the rowlock package"):
             db.run(function)
-
-
-async def test_an_earlier_build_is_refused_and_left_untouched(
-    app_factory: Callable[..., App], engine: sa.Engine
-) -> None:
-    # contract: S1
-    run(
-        engine,
-        "CREATE TABLE rowlock_meta (name varchar(64) PRIMARY KEY, value varchar(255))",
-        "INSERT INTO rowlock_meta VALUES ('installation', 'a'), ('level', '16'), ('oldest', '1')",
-    )
-    app = app_factory(migrate=False)
-
-    @app.job(max_attempts=1, timeout=1, name="j")
-    def job() -> None: ...
-
-    for call in (app.migrate, job.enqueue, lambda: app.queues.pause("default")):
-        with pytest.raises(NotMigrated, match=r"earlier build.*nothing was changed"):
-            call()
-    for acall in (job.aenqueue, app.worker().__aenter__):
-        with pytest.raises(NotMigrated, match="earlier build"):
-            await acall()
-    await app.aclose()
-    assert sa.inspect(engine).get_table_names() == ["rowlock_meta"]
-    assert len(run(engine, "SELECT * FROM rowlock_meta")) == 3
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: on SQLite a start has no time limit")

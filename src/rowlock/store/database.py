@@ -127,7 +127,7 @@ class Database(SqlContext):
         return self.per_process(Database._copy) if self.has_tenants else self._copy()
 
     def _copy(self) -> Database:
-        clone = Database(
+        return Database(
             self.name,
             self.target,
             clock=self.clock,
@@ -137,9 +137,6 @@ class Database(SqlContext):
             features=self.features,
             schema=self.schema,
         )
-        if self.build_checked:
-            clone.confirm_build()
-        return clone
 
     # --- running functions of the store -------------------------------------------------------------------
 

@@ -51,8 +51,6 @@ class SqlContext:
         """The installed `StoreFeature`s. The type is `Any` to avoid a circular import."""
         self.schema: str | None = None
         """The schema of Rowlock's tables, or None for the connection's default. Set it before connecting."""
-        self.build_checked = False
-        """Whether the tables were checked for the incompatible schema of a pre-release build."""
         self.clock = clock
         self.wait_ms = wait_ms
         self.pooler = pooler
@@ -107,10 +105,6 @@ class SqlContext:
     def confirm_version_set(self, set_id: str, at: datetime) -> None:
         """Record when this version set was found in the database."""
         self.version_sets[set_id] = at
-
-    def confirm_build(self) -> None:
-        """Record that the tables are compatible, so that later connections skip the check."""
-        self.build_checked = True
 
     def expire_connections(self) -> None:
         """Discard all existing connections at their next checkout."""

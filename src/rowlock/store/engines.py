@@ -23,7 +23,6 @@ from rowlock.store import sockets
 from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import connect_failed, is_bad_dsn, refused
-from rowlock.store.migrations import meta
 from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
 
@@ -60,20 +59,6 @@ class _OwnEngine(Engine):
     def __init__(self, db: SqlContext, pool: Pool, dialect: Dialect, url: URL) -> None:
         super().__init__(pool, dialect, url, logging_name=LOGGING_NAME, hide_parameters=True)
         self._db = db
-        self.checks_build = False
-
-    def connect(self) -> Connection:
-        """Return a connection. On first use, raise `NotMigrated` if the tables are from an incompatible build."""
-        conn = super().connect()
-        if self.checks_build and not self._db.build_checked:
-            try:
-                meta.read(conn, self._db)
-                conn.rollback()
-            except BaseException:
-                conn.close()
-                raise
-            self._db.confirm_build()
-        return conn
 
     def raw_connection(self) -> PoolProxiedConnection:
         try:
@@ -136,7 +121,6 @@ def _engine(
         engine.update_execution_options(schema_translate_map=translated)
     _listen_idle(engine, db)
     qualify_engine(engine, db)
-    engine.checks_build = not for_handlers
     return engine
 
 

@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import Connection, select, text
 
-from rowlock.errors import NotMigrated
 from rowlock.store import schema
-from rowlock.store.driver_errors import where
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -19,17 +17,10 @@ DONE = "done"
 
 
 def read(conn: Connection, db: SqlContext) -> dict[str, str]:
-    """Return the values by name, or nothing without the table. Raises `NotMigrated` for an earlier build's tables."""
+    """Return the values by name, or nothing without the table."""
     if not db.dialect.catalog.has_table(conn, db, "rowlock_meta"):
         return {}
-    found = {row.name: row.value for row in conn.execute(select(schema.meta.c.name, schema.meta.c.value))}
-    if "level" in found:
-        raise NotMigrated(
-            f"database {db.name!r} ({where(db)}) has the tables of an earlier build of Rowlock, which can't be "
-            f"upgraded; nothing was changed. Finish their jobs with that build, drop the rowlock_* tables and run "
-            f"`rowlock migrate`, or use another database"
-        )
-    return found
+    return {row.name: row.value for row in conn.execute(select(schema.meta.c.name, schema.meta.c.value))}
 
 
 def write(conn: Connection, db: SqlContext, name: str, value: str) -> None:
