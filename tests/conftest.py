@@ -25,7 +25,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import citus, own, ready, reuse, servers
+from support import busy, citus, own, ready, reuse, servers
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
@@ -329,6 +329,7 @@ def nothing_armed() -> Iterator[None]:
 
     yield
     fault_points.disarm()
+    busy.unwatch()
 
 
 @pytest.fixture

@@ -448,7 +448,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             return []
         db, joined = self._target(calls, connection, detached)
         caller = None if joined is None else sync_connection(joined, who=f"job {calls[0].job.name!r}")
-        return operate.run(db, self._write(db, calls, caller), caller, what="an enqueue")
+        return operate.run(db, self._write(db, calls, caller), caller, what="an enqueue", checks_database=False)
 
     async def aenqueue_many(
         self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
@@ -461,7 +461,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         db, joined = self._target(calls, connection, detached)
         caller = None if joined is None else await async_connection(joined, who=f"job {calls[0].job.name!r}")
         operation = self._write(db, calls, caller and caller.sync_connection)
-        return await operate.arun(db, operation, caller, what="an enqueue")
+        return await operate.arun(db, operation, caller, what="an enqueue", checks_database=False)
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from sqlalchemy.orm import Session
 from rowlock import App, Context
 from rowlock.errors import NotMigrated, StartRefused, UnsupportedDatabase, WrongDatabase
 from support.databases import Database, SQLite, make_database
+from support.jobtable import statements
 from support.live import Live
 
 AppFactory = Callable[..., App]
@@ -191,6 +193,26 @@ def test_identity_is_checked_once_per_transaction(app: App, ping: Any, engine: s
             ping.using(conn).enqueue()
     assert len(sent) == 3
     assert all("INSERT INTO rowlock_job" in statement for statement in sent)
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="E3: only there, a failed INSERT leaves the transaction usable")
+def test_the_insert_checks_the_database_itself(app: App, ping: Any, engine: sa.Engine, elsewhere: Database) -> None:
+    # contract: E3
+    with closing(App(elsewhere.url)) as other:
+        other.migrate()
+    with engine.connect() as conn:
+        ping.using(conn).enqueue()
+        conn.commit()
+        with statements(engine) as sent:
+            assert ping.using(conn).enqueue().created
+        assert len(sent) == 1
+        conn.commit()
+        conn.exec_driver_sql(f"USE {elsewhere.parsed.database}")
+        with pytest.raises(WrongDatabase):
+            ping.using(conn).enqueue()
+        assert conn.exec_driver_sql("SELECT count(*) FROM rowlock_job").scalar_one() == 0
+        conn.invalidate()
+    assert count(engine) == 2
 
 
 POSTGRESQL = pytest.mark.databases("postgresql", reason="E3: libpq's words and schemas are PostgreSQL's")

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import pytest
+from sqlalchemy.exc import IntegrityError
 
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable
 from rowlock.model.settlement import success
+from rowlock.model.suspects import Admit
+from rowlock.store.dialects.mysql import claim as mysql_claim
 from rowlock.store.jobs.claim import settle_and_claim
 from rowlock.worker import settler
 from support.databases import Database
@@ -32,7 +36,9 @@ def test_one_commit_claims_and_settles_only_what_is_held(migrated_database: Data
         pairs = [held[:2], expired[:2], (one.id, other.token), (other.id, one.token)]
         jobs.peek()
         with statements(jobs.db.engine()) as sent:
-            claimed, settled = jobs.db.run(settle_and_claim, jobs.source(), 2, 1, [success(*pair) for pair in pairs])
+            claimed, settled = jobs.db.run(
+                settle_and_claim, jobs.source(), 2, Admit.ONE, [success(*pair) for pair in pairs]
+            )
         assert ([record.id for record in claimed], settled) == (pending[:2], {held.id})
         assert jobs.states()[:4] == ["succeeded", "running", "running", "running"]
         assert (len(sent) if jobs.db.dialect.name == "postgresql" else sent.count("COMMIT")) == 1
@@ -89,3 +95,70 @@ async def test_a_claim_that_waits_holds_up_no_settlement(app_factory: Callable[.
             await live.ended(ids[-1])
     assert sorted(event.id for event in live.told("settled")) == ids
     assert not live.told("lost")
+
+
+async def test_a_slow_claim_writes_its_settlements_alone(
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: L6
+    live = Live(app_factory, database, workers=1)
+    ids, arun = backlog(live, 3), live.store.arun
+    carried, alone = list[int](), list[int]()
+
+    async def slow(function: Any, *args: Any, **kwargs: Any) -> Any:
+        if function.__name__ == "settle":
+            alone.extend(each.id for each in args[0])
+        elif function.__name__ == "settle_and_claim" and args[-1]:
+            carried.extend(each.id for each in args[-1])
+            until = asyncio.get_running_loop().time() + 1.5 * settler.MAX_DEFER_S
+            await wait_until_async(lambda: asyncio.get_running_loop().time() > until)
+        return await arun(function, *args, **kwargs)
+
+    monkeypatch.setattr(live.store, "arun", slow)
+    async with live.worker():
+        await wait_until_async(lambda: len(live.told("settled")) == 3)
+    assert sorted(carried + alone) == ids
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="L2: only there, a claim locks and settles in separate statements")
+def test_a_lease_that_expires_during_the_claim_is_not_settled(
+    migrated_database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: L2, L6
+    run_all = mysql_claim.run_all
+
+    def expire_before_the_commit(conn: Any, script: list[str], params: Any) -> Any:
+        if "COMMIT" in script:
+            conn.exec_driver_sql("UPDATE rowlock_job SET lease_expires_at = NOW(6) WHERE state = 'running'")
+        return run_all(conn, script, params)
+
+    monkeypatch.setattr(mysql_claim, "run_all", expire_before_the_commit)
+    with JobTable(migrated_database, real_time=True) as jobs:
+        [held] = jobs.running()
+        assert jobs.db.run(settle_and_claim, jobs.source(), 1, Admit.ONE, [success(*held[:2])]).settled == set()
+        assert jobs.states() == ["running"]
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="L6: only InnoDB locks index entries")
+def test_a_claim_skips_the_settlement_of_a_job_whose_key_is_locked(migrated_database: Database) -> None:
+    # contract: L6
+    with JobTable(migrated_database, wait_ms=1_000) as jobs, Blocker(migrated_database) as other:
+        [locked], [free] = jobs.running(key="locked"), jobs.running(key="free")
+        with pytest.raises(IntegrityError):  # a duplicate keeps a shared lock on the index entry, but not on the row
+            other.execute(
+                "INSERT INTO rowlock_job (job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt,"
+                " max_attempts, timeout_ms, created_at)"
+                " VALUES ('a', 'f', '{}', 'locked', 'default', 1, 'pending', NOW(), 0, 1, 1, NOW())"
+            )
+        successes = [success(*each[:2]) for each in (locked, free)]
+        assert locked.id not in jobs.db.run(settle_and_claim, jobs.source(), 1, Admit.ONE, successes).settled
+        other.rollback()
+        assert jobs.db.run(settle_and_claim, jobs.source(), 1, Admit.ONE, successes[:1]).settled == {locked.id}
+
+
+@pytest.mark.databases("sqlite", "mariadb", "mysql", reason="L6: PostgreSQL leaves the rest to the next claim")
+def test_suspects_in_front_do_not_shorten_a_claim(table: JobTable) -> None:
+    # contract: L6
+    suspects, others = table.add(2, attempt=1), table.add(1)
+    claimed, _ = table.db.run(settle_and_claim, table.source(), 2, Admit.ONE, [])
+    assert [record.id for record in claimed] == [suspects[0], *others]

@@ -13,6 +13,7 @@ FEATURES = "src/rowlock/features"
 PG = f"{STORE}/dialects/postgresql/queries.py"
 MY = f"{STORE}/dialects/mysql/queries.py"
 MYSQL = f"{STORE}/dialects/mysql/dialect.py"
+MYSQL_CLAIM = f"{STORE}/dialects/mysql/claim.py"
 MARIADB = f"{STORE}/dialects/mysql/mariadb.py"
 LITE = f"{STORE}/dialects/sqlite/queries.py"
 SQLITE = f"{STORE}/dialects/sqlite/dialect.py"
@@ -85,6 +86,7 @@ _MY_STATE = (
     Change(MY, " AND state = 'running' AND lease_expires_at > {now}", " AND lease_expires_at > {now}"),
 )
 _MY_LEASE = (
+    Change(MY, " AND t.lease_expires_at > {now}", ""),
     Change(MY, " AND state = 'running' AND lease_expires_at > {now}", " AND state = 'running'"),
     Change(MY, " = 'running' AND lease_expires_at <= {now}", " = 'none'"),
 )
@@ -100,7 +102,7 @@ _MY_CLOCK = (
     Change(
         MYSQL,
         "        with db.transaction(conn):\n            rows = run(conn, sql.hold_running",
-        '        early = run(conn, f"SELECT {self.now(db)}", db.now_params()).scalar_one()\n'
+        '        early = run(conn, f"SELECT {self.now(db)}", db.now_params()).rows[0][0]\n'
         "        with db.transaction(conn):\n            rows = run(conn, sql.hold_running",
     ),
     Change(
@@ -205,6 +207,20 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "claim: rows aren't locked",
+        ("mariadb",),
+        CLAIM,
+        (Change(MY, "LIMIT :limit FOR UPDATE SKIP LOCKED", "LIMIT :limit"),),
+    ),
+    *(
+        Mutant(f"settle with a claim: {fault}", ("mariadb",), ("tests/contract/test_settle_and_claim.py",), (change,))
+        for fault, change in (
+            ("any token is accepted", Change(MYSQL_CLAIM, "row.token == tokens[row.id] and ", "")),
+            ("it waits for a locked key", Change(MYSQL_CLAIM, " and row.has_key", "")),
+            ("a lease that expires after the lock counts", Change(MYSQL_CLAIM, "held.clear()", "pass")),
+        )
+    ),
+    Mutant(
+        "claim: rows aren't locked",
         ("postgresql",),
         CLAIM,
         (Change(PG, " FOR UPDATE SKIP LOCKED) due", ") due"),),
@@ -213,7 +229,7 @@ MUTANTS: list[Mutant] = [
         Mutant("claim: what others took since the read is taken again", databases, CLAIM, (Change(file, state, ""),))
         for databases, file, state in (
             (("postgresql",), PG, " AND (t.state || '') = 'pending'"),
-            (("mariadb",), MY, " AND t.state = 'pending'"),
+            (("mariadb",), MY, "t.state = 'pending' AND "),
             (("sqlite",), LITE, " AND state = 'pending'"),
         )
     ),
@@ -321,7 +337,7 @@ MUTANTS: list[Mutant] = [
         "limits: two claims judge at the same time",
         ("mariadb",),
         LIMITS,
-        (Change(f"{STORE}/dialects/mysql/claim.py", "VALUES ('turn', '1')", "VALUES (uuid(), '1')"),),
+        (Change(MYSQL_CLAIM, "VALUES ('turn', '1')", "VALUES (uuid(), '1')"),),
     ),
     Mutant(
         "limits: records in work hold nothing",

@@ -33,12 +33,21 @@ def _failed(context: ExceptionContext) -> None:
     _after()
 
 
+_LISTENERS = {"before_cursor_execute": _before, "after_cursor_execute": _after, "handle_error": _failed}
+
+
 def watch() -> None:
     """Start counting on all engines of this process. Idempotent."""
     if not sa.event.contains(Engine, "before_cursor_execute", _before):
-        sa.event.listen(Engine, "before_cursor_execute", _before)
-        sa.event.listen(Engine, "after_cursor_execute", _after)
-        sa.event.listen(Engine, "handle_error", _failed)
+        for name, listener in _LISTENERS.items():
+            sa.event.listen(Engine, name, listener)
+
+
+def unwatch() -> None:
+    """Stop counting. With listeners, later tests wouldn't send their statements as production does."""
+    if sa.event.contains(Engine, "before_cursor_execute", _before):
+        for name, listener in _LISTENERS.items():
+            sa.event.remove(Engine, name, listener)
 
 
 def waiting_on(path: Path) -> int:

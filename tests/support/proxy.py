@@ -79,6 +79,8 @@ class Proxy:
         self._server: asyncio.Server | None = None
         self.port = 0
         self.cut = Signal("the proxy cut a connection")
+        self.requests = 0
+        """How many chunks the clients have sent. For short statements, that is the number of round trips."""
         self.says: dict[bytes, bytes] = {}
         """Byte replacements in the server's responses, to imitate another server."""
 
@@ -195,6 +197,7 @@ class Proxy:
             if hide_tls and data == SSL_REQUEST:
                 _write(link.client, b"N")
                 continue
+            self.requests += 1
             if (armed := self._armed) and armed[0].search(data):
                 self._skip -= 1
             if armed and self._skip < 0:

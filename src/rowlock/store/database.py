@@ -17,10 +17,11 @@ from sqlalchemy import Engine
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.util import greenlet_spawn
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.model.settings.url import masked
-from rowlock.store import engines
+from rowlock.store import engines, sockets
 from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, translated, unavailable
 from rowlock.store.engines import PoolerFound
@@ -142,8 +143,8 @@ class Database(SqlContext):
 
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function(conn, db, …)` on Rowlock's own connection, in this thread."""
-        with translated(self), self.engine().connect() as conn:
-            return self._call(conn, function, args, kwargs)
+        with translated(self):
+            return self._on_connection(self.engine(), function, args, kwargs)
 
     async def arun(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Async version of `run`. On SQLite, queued calls are batched into one transaction."""
@@ -177,19 +178,16 @@ class Database(SqlContext):
             while True:
                 engine = self.async_engine()
                 try:
-                    return await self._on_connection(engine, function, args, kwargs)
+                    # `AsyncConnection` would take three greenlets and a task for this.
+                    return await greenlet_spawn(self._on_connection, engine.sync_engine, function, args, kwargs)
                 except PoolerFound:
                     await self._dispose(engine)  # the next engine uses a driver that suits a pooler
 
-    async def _on_connection(
-        self, engine: AsyncEngine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
+    def _on_connection(
+        self, engine: Engine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
     ) -> T:
-        async with engine.connect() as conn:
-            try:
-                return await conn.run_sync(self._call, function, args, kwargs)
-            except asyncio.CancelledError:
-                await self._drop(conn)
-                raise
+        with engine.connect() as conn:
+            return self._call(conn, function, args, kwargs)
 
     def _call(self, conn: Connection, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         """Call a store function. Invalidate the connection after an outage or an interrupt."""
@@ -201,7 +199,8 @@ class Database(SqlContext):
             with self.transaction(conn):  # behind a pooler, settings last for only one transaction
                 return function(conn, self, *args, **kwargs)
         except asyncio.CancelledError:
-            raise  # the caller closes the connection, without waiting for an answer
+            self._drop(conn)
+            raise
         except Exception as error:
             if isinstance(error, PendingRollbackError) and conn.invalidated:
                 # Cleanup code, such as a lock release, used the lost connection. Report the original error.
@@ -216,13 +215,15 @@ class Database(SqlContext):
             conn.invalidate()
             raise
 
-    async def _drop(self, conn: AsyncConnection) -> None:
+    def _drop(self, conn: Connection) -> None:
         """Close a connection whose query was cancelled, and mark all existing connections as stale.
 
         If one connection hangs, the others probably do too. Timing out on each would delay recovery.
         """
         self.expire_connections()
-        await engines.drop(conn)
+        if not conn.invalidated:
+            sockets.shut(conn.connection.driver_connection)  # otherwise closing would wait for the server
+            conn.invalidate()
 
     # --- transactions for application code ------------------------------------------------------------------
 

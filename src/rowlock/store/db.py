@@ -14,6 +14,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import DBAPIError
 
+from rowlock.store import direct
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.notify_throttle import NotifyThrottle
@@ -137,20 +138,25 @@ class SqlContext:
         return False
 
     @contextmanager
-    def transaction(self, conn: Connection) -> Generator[None]:
-        """Run the block in a transaction on Rowlock's own connection. A nested call joins the outer transaction."""
+    def transaction(self, conn: Connection, *, scripted: bool = False) -> Generator[None]:
+        """Run the block in a transaction on Rowlock's own connection. A nested call joins the outer transaction.
+
+        With `scripted`, the block itself sends BEGIN and COMMIT, together with other statements. It can't be nested.
+        """
         if self.in_transaction(conn):
+            assert not scripted
             yield
             return
         if self.pooler:
             self.dialect.connector.begin_pooled(conn, self.wait_ms)
-        else:
-            conn.exec_driver_sql(self.dialect.begin)
+        elif not scripted:
+            direct.execute(conn, self.dialect.begin, ())
         conn.info["rowlock_transaction"] = True
         try:
             self.dialect.connector.after_begin(conn, self, own=True)
             yield
-            conn.exec_driver_sql("COMMIT")
+            if not scripted:
+                direct.execute(conn, "COMMIT", ())
         except asyncio.CancelledError:
             raise  # the caller closes the connection; ROLLBACK could hang behind the cancelled query
         except BaseException:

@@ -16,12 +16,13 @@ from sqlalchemy import Dialect, Engine, create_engine, event
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import ArgumentError, DisconnectionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, create_async_engine
-from sqlalchemy.pool import AsyncAdaptedQueuePool, Pool, PoolProxiedConnection, QueuePool
+from sqlalchemy.pool import AsyncAdaptedQueuePool, Pool, PoolProxiedConnection, QueuePool, reset_none
 
 from rowlock.errors import RowlockError, UnsupportedDatabase
 from rowlock.store import sockets
 from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.direct import OWN
 from rowlock.store.driver_errors import connect_failed, is_bad_dsn, refused
 from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
@@ -106,9 +107,11 @@ def _engine(
     def direct(template: Engine, *, roomy: bool) -> _OwnEngine:
         engine = _recreated(db, template, roomy=roomy)
         _listen(engine, db, given=given is not None, for_handlers=for_handlers)
+        if not for_handlers:  # as in `_pool_options`, also for the copy of the application's pool
+            engine.pool._reset_on_return = reset_none  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         return engine
 
-    options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT"}
+    options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT", "for_claims": is_async}
     template = given or _from_url(db, is_async=is_async, **options) or plain_engine(db, target, **options)
     if given is None and not for_handlers and db.dialect.connector.driver_always_sends_rollback:
         # Skip the ROLLBACK round trip. Set an attribute, because SQLAlchemy before 2.0.43 rejects the argument.
@@ -119,6 +122,8 @@ def _engine(
         engine = _bridged(db, partial(direct, template, roomy=True), sizes)
     if translated := template.get_execution_options().get("schema_translate_map"):  # for the application's tables
         engine.update_execution_options(schema_translate_map=translated)
+    if not for_handlers:
+        engine.update_execution_options(**{OWN: True})
     _listen_idle(engine, db)
     qualify_engine(engine, db)
     return engine
@@ -133,7 +138,7 @@ def _given(db: SqlContext, target: Target, *, is_async: bool) -> Engine | None:
     return engines[0] if engines and db.dialect.has_server else None  # a SQLite file is opened by its path
 
 
-def _from_url(db: SqlContext, *, is_async: bool, **options: Any) -> Engine | None:
+def _from_url(db: SqlContext, *, is_async: bool, for_claims: bool = False, **options: Any) -> Engine | None:
     if (recipe := db.dialect.connector.recipe(db, is_async=is_async)) is None:
         return None
     options |= {"connect_args": recipe.connect_args, "pool_logging_name": LOGGING_NAME}
@@ -144,6 +149,8 @@ def _from_url(db: SqlContext, *, is_async: bool, **options: Any) -> Engine | Non
             engine = create_engine(recipe.url, **options)
     except (ArgumentError, ValueError) as error:
         raise UnsupportedDatabase(f"database {db.name!r}: its URL is invalid: {error}") from error
+    if for_claims:  # first, because the recipe's listener opens the connection
+        db.dialect.connector.allow_scripts(engine)
     if recipe.do_connect is not None:
         event.listen(engine, "do_connect", recipe.do_connect)
     return engine

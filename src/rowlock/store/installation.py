@@ -46,6 +46,12 @@ def is_same_installation(conn: Connection, db: Database) -> bool:
     return db.installation is not None and _has_same_id(conn, db)
 
 
+def last_tables_id(conn: Connection, db: Database) -> object:
+    """Return the `tables_id` with which this connection last passed the check, or None."""
+    seen: _CachedCheck | None = conn.info.get(SEEN, {}).get(db.schema)
+    return seen.tables_id if seen is not None and seen.installation == db.installation else None
+
+
 def require(conn: Connection, db: Database) -> None:
     """Verify that the connection points to `db`, bypassing the cache. Raises `WrongDatabase`."""
     conn.info.pop(SEEN, None)

@@ -55,16 +55,25 @@ class Step:
 Operation = Generator[Step, Any, T]
 
 
-def run(db: Database, operation: Operation[T], caller: Connection | None = None, *, what: str = CHANGE) -> T:
+def run(
+    db: Database,
+    operation: Operation[T],
+    caller: Connection | None = None,
+    *,
+    what: str = CHANGE,
+    checks_database: bool = True,
+) -> T:
     """Run an operation to its end, in the caller's transaction if there is one.
 
     Raises what its steps raise, and EnqueueBusy, TransactionConflict, WrongDatabase or NotMigrated. `what` names the
-    operation in their messages.
+    operation in their messages. Without `checks_database`, the operation must include `check_database` itself.
     """
 
     async def do(step: Step) -> Any:
         return step.work(caller) if caller is not None and step.on is On.CALLER else db.run(_do, step)
 
+    if caller is not None and checks_database:
+        operation = _in_same_database(db, operation)
     try:
         with qualifying(caller, db):
             _run_steps(db, operation, do, what=what, joined=caller is not None).send(None)
@@ -74,7 +83,12 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
 
 
 async def arun(
-    db: Database, operation: Operation[T], caller: AsyncConnection | None = None, *, what: str = CHANGE
+    db: Database,
+    operation: Operation[T],
+    caller: AsyncConnection | None = None,
+    *,
+    what: str = CHANGE,
+    checks_database: bool = True,
 ) -> T:
     """`run` for async code, with the same result and errors."""
 
@@ -83,6 +97,8 @@ async def arun(
             return await caller.run_sync(step.work)
         return await (db.aread_concurrently if step.on is On.OUTSIDE_SNAPSHOT else db.arun)(_do, step)
 
+    if caller is not None and checks_database:
+        operation = _in_same_database(db, operation)
     with qualifying(None if caller is None else caller.sync_connection, db):
         return await _run_steps(db, operation, do, what=what, joined=caller is not None)
 
@@ -92,8 +108,6 @@ async def _run_steps(
 ) -> T:
     """Run each step, and send its result or exception back into the generator."""
     with _explained(db, what, joined=joined):
-        if joined:
-            operation = _in_same_database(db, operation)
         tries = 0
         try:
             step = next(operation)
@@ -111,7 +125,12 @@ async def _run_steps(
 
 
 def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
-    """Check that the caller's connection points to `db`, then run the operation. Raises `WrongDatabase`."""
+    yield from check_database(db)
+    return (yield from operation)
+
+
+def check_database(db: Database) -> Operation[None]:
+    """Check that the caller's connection points to `db`. Raises `WrongDatabase`."""
     if not (yield Step(lambda conn: is_same_installation(conn, db))):
         try:  # the cached id is stale if the tables were recreated
             installation = yield Step(lambda conn: migrations.verify(conn, db), On.OUTSIDE_SNAPSHOT)
@@ -122,7 +141,6 @@ def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
                 raise not_migrated(db) from error
             raise
         yield Step(lambda conn: require(conn, db))
-    return (yield from operation)
 
 
 def _do(conn: Connection, db: Database, step: Step) -> Any:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _TABLE = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|--.*"""  # literals, quoted names and comments stay as they are
-    rf"|(?P<keyword>,|\b(?:FROM|JOIN|INTO|UPDATE|TABLE|USING|ON))\s+(?=(?:{'|'.join(schema.metadata.tables)})(?![\w.]))"
+    rf"|(?P<keyword>,|\b(?:FROM|(?:STRAIGHT_)?JOIN|INTO|UPDATE|TABLE|USING|ON))\s+(?=(?:{'|'.join(schema.metadata.tables)})(?![\w.]))"
 )
 
 

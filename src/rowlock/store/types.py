@@ -64,7 +64,7 @@ class DialectContext(Protocol):
         """Return the bind parameter for the current time, or `{}` if the database's clock is used."""
         ...
 
-    def transaction(self, conn: Connection) -> AbstractContextManager[None]:
+    def transaction(self, conn: Connection, *, scripted: bool = False) -> AbstractContextManager[None]:
         """Make several statements one transaction."""
         ...
 
@@ -193,10 +193,13 @@ class Claimed(NamedTuple):
 
 
 class FencedUpdate(NamedTuple):
-    """The arguments of `Dialect.fenced_update`."""
+    """A change of running jobs, which applies only to those whose (id, token) pair holds an unexpired lease."""
 
     assignments: str
+    """A SET clause. In it, `{now}` is the time after locking, and `{name}` is each record's value `name`."""
     records: Records
+    ends_jobs: bool = False
+    """Whether the jobs get a final state, which frees their keys."""
 
 
 class ClaimResult(NamedTuple):

@@ -19,6 +19,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 from sqlalchemy import Engine, event
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.util import greenlet_spawn
 
 from rowlock.errors import KitError, KitValueError, NotMigrated
 from rowlock.features.installed import FEATURES
@@ -104,7 +105,7 @@ class CaseDatabase(Database):
             self.engine()
             own = LoopEngine(engines.async_engine(self, self.target, 1))
             try:
-                return await self._on_connection(own.engine, function, args, kwargs)
+                return await greenlet_spawn(self._on_connection, own.engine.sync_engine, function, args, kwargs)
             finally:
                 await own.dispose()
 

@@ -34,9 +34,11 @@ RETRY_S = 0.2
 MAX_DEFERRED = 32
 """Max settlements of succeeded jobs that one claim writes. A larger batch is committed separately, in parallel."""
 MAX_DEFER_S = 0.1
-"""How long the settlement of a succeeded job may be deferred, so that a claim can write it.
+"""How long the settlement of a succeeded job waits for a claim to start. Then the settler writes it."""
+MAX_LOAN_S = 3.0
+"""After this time, a claim counts as stuck, and the settler also writes the settlements that it has lent to it.
 
-It waits this long for a claim to start, and as long again for the claim to finish. Then the settler writes it.
+It is far longer than a slow claim takes, because writing twice would add load to a server that is already slow.
 """
 
 
@@ -76,6 +78,7 @@ class Settler(Service):
         self._deferred: dict[int, Entry] = {}
         self._defer_timer: asyncio.TimerHandle | None = None
         self._lent = 0
+        self._take_backs: set[Callable[[], None]] = set()
         self._closed = False
         self._empty = asyncio.Event()
         self._on_written: Callable[[], None] = lambda: None
@@ -128,6 +131,8 @@ class Settler(Service):
     async def flush(self) -> None:
         """Wait until all queued settlements are written."""
         self._stop_deferring()
+        for take_back in self._take_backs:
+            take_back()
         while self.backlog:
             self._empty.clear()
             await self._empty.wait()
@@ -222,11 +227,15 @@ class Settler(Service):
                     self._in_doubt.add(entry.settlement.token)  # the claim may have committed, or may still do so
                     self._queue([entry])
 
-        timer = asyncio.get_running_loop().call_later(MAX_DEFER_S, take_back)
+        # A finished job's lease may not be renewed again, and has at least two thirds left.
+        patience_s = min([MAX_LOAN_S, *(entry.attempt.lease_s / 4 for entry in entries)])
+        timer = asyncio.get_running_loop().call_later(patience_s, take_back)
+        self._take_backs.add(take_back)
         try:
             yield loan
         finally:
             timer.cancel()
+            self._take_backs.remove(take_back)
             take_back()
 
     def _can_defer(self, entry: Entry) -> bool:

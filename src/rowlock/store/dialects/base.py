@@ -10,7 +10,8 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import product, takewhile
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -19,6 +20,7 @@ from sqlalchemy import ColumnElement, Executable, literal, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
+from rowlock.store import direct
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.connector import ConnectorHooks
@@ -26,6 +28,8 @@ from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.errors import ErrorsHooks
 from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.types import (
+    LIMITED,
+    READY,
     Candidate,
     Claimed,
     ClaimResult,
@@ -33,7 +37,6 @@ from rowlock.store.types import (
     IndexHints,
     JobVersion,
     Level,
-    Records,
     Signals,
     Source,
     claim_order,
@@ -123,7 +126,7 @@ class Dialect(ABC):
         Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
         statement = claim_queries.levels(len(wait_keys), self.scan_now(db))
-        for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
+        for row in direct.fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
 
@@ -132,9 +135,6 @@ class Dialect(ABC):
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         """Claim the first `limit` candidates that are still due, and not locked by others. Needs a transaction."""
-
-    claims_in_one_statement: ClassVar[bool] = False
-    """Whether `claim` is implemented. Otherwise the store reads candidates, and calls `take`."""
 
     def claim(
         self,
@@ -145,8 +145,76 @@ class Dialect(ABC):
         suspects: Admit,
         also: FencedUpdate | None,
     ) -> ClaimResult:
-        """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` in the same statement."""
-        raise NotImplementedError
+        """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` with the same commit."""
+        # Read before BEGIN: with nothing to do, SQLite's write lock isn't needed.
+        candidates = self.read_front(conn, db, source, {READY: limit}, suspects=suspects)
+        with db.transaction(conn) if candidates else nullcontext():
+            claimed = self._claim_candidates(conn, db, source, candidates, limit, suspects)
+            return ClaimResult(claimed, self.fenced_update(conn, db, also) if also else set())
+
+    def _claim_candidates(
+        self,
+        conn: Connection,
+        db: DialectContext,
+        source: Source,
+        candidates: list[Candidate],
+        limit: int,
+        suspects: Admit,
+    ) -> list[Claimed]:
+        """Claim the candidates. If other workers took or locked some, read more to fill the limit."""
+        claimed, tried, window = list[Claimed](), set[int](), limit
+        while True:
+            untried = [each for each in candidates if each.id not in tried]
+            if chosen := suspects.among(untried, lambda each: each.suspect):
+                taken = self.take(conn, db, source, chosen, limit - len(claimed))
+                claimed += taken
+                suspects = suspects.after(record.suspect for record in taken)
+                tried.update(each.id for each in chosen)
+            if len(claimed) == limit or len(candidates) < window:
+                break
+            window *= 4
+            candidates = self.read_front(conn, db, source, {READY: window}, suspects=suspects)
+        return sorted(claimed, key=claim_order)
+
+    def read_front(
+        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], *, suspects: Admit
+    ) -> list[Candidate]:
+        """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
+        if source.by_version:
+            mixed = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
+            due, _ = self.read_by_version(conn, db, source, mixed, suspects)
+            # A wait list has one version.
+            if parked := {key: limit for key, limit in limits.items() if key not in mixed}:
+                due += self.read_front(conn, db, replace(source, by_version=False), parked, suspects=suspects)
+            return sorted(due, key=claim_order)
+        statement = claim_queries.candidates(len(limits), self.due_hint, self.scan_now(db), suspects=suspects)
+        params = claim_queries.parameters(db, source, limits)
+        params |= {f"limit{n}": limit for n, limit in enumerate(limits.values())}
+        by_key: dict[str, list[Candidate]] = {}
+        for row in direct.fetch(conn, statement, params):
+            by_key.setdefault(row.wait_key, []).append(row)
+        front: list[Candidate] = []
+        for key, rows in by_key.items():
+            due = [row for row in rows if row.is_due]
+            if len(due) < len(rows) == limits[key]:  # future jobs may hide due jobs of a lower priority
+                due = self._read_by_priority(conn, db, source, key, limits[key], suspects=suspects)
+            front += due
+        return sorted(front, key=claim_order)
+
+    def _read_by_priority(
+        self, conn: Connection, db: DialectContext, source: Source, wait_key: str, limit: int, *, suspects: Admit
+    ) -> list[Candidate]:
+        due = list[Candidate]()
+        statement = claim_queries.candidates(1, self.due_hint, self.scan_now(db), suspects=suspects, one_priority=True)
+        priority = claim_queries.BEFORE_ALL
+        while len(due) < limit:
+            levels = list(self.levels(conn, db, source, [wait_key], priority))
+            if not levels or levels[-1].wait > 0:
+                break
+            priority = levels[-1].priority
+            params = claim_queries.parameters(db, source, [wait_key])
+            due += direct.fetch(conn, statement, params | {"priority": priority, "limit0": limit - len(due)})
+        return due
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough
         """Take the limit lock in an open transaction. Unlike `limit_lock`, this changes no session setting."""
@@ -157,13 +225,9 @@ class Dialect(ABC):
 
     @abstractmethod
     def fenced_update(
-        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False
     ) -> set[int]:
-        """Update the records whose (id, token) pair holds an unexpired lease, and return their ids.
-
-        `assignments` is a SET clause. In it, `{now}` is the time after locking, and `{name}` is each record's value
-        `name`. Locked rows are skipped unless `wait` is set.
-        """
+        """Run the update, and return the ids that it changed. Locked rows are skipped unless `wait` is set."""
 
     def force_index(self, name: str) -> str:
         """Return the hint to read a table by this index, if the planner needs one."""

@@ -5,12 +5,11 @@
 
 from __future__ import annotations
 
-from collections import namedtuple
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import CursorResult, TextClause, text
+from sqlalchemy import TextClause, text
 
 from rowlock.model.payload.fingerprint import DIGITS
 from rowlock.model.suspects import Admit, Suspicion
@@ -101,17 +100,6 @@ SELECT * FROM (
         for n in range(wait_keys)
     )
     return text("\nUNION ALL".join(ranges))
-
-
-def named_tuples(result: CursorResult[Any]) -> list[Any]:
-    """Return the rows as named tuples. Their attributes are over ten times faster to read than those of a `Row`."""
-    row_class = _row_class(*result.keys())
-    return [row_class._make(row) for row in result.all()]
-
-
-@lru_cache(maxsize=16)
-def _row_class(*columns: str) -> Any:
-    return namedtuple("ClaimRow", columns)  # noqa: PYI024  # pyright: ignore[reportUntypedNamedTuple]
 
 
 def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: int) -> Claimed:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import URL, Connection, Engine
 
 from rowlock.model.job_options import LEASE_MAX, TIMEOUT_MAX
 from rowlock.store.dialects.session_state import SessionState
@@ -46,6 +46,9 @@ class ConnectorHooks(ABC):
 
         Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
         """
+
+    def allow_scripts(self, engine: Engine) -> None:  # noqa: B027 - optional hook
+        """Let a request have several statements. Never call this for an engine whose connections user code gets."""
 
     def check_callers_driver(self, conn: Connection) -> None:  # noqa: B027 - optional hook
         """Raise `UnsupportedDatabase` if the driver of a caller's connection can't send Rowlock's statements."""

@@ -26,6 +26,13 @@ class EnqueueHooks(ABC):
     def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
         """Insert job rows, except those whose key is taken. Return the new ones, each with its nonce."""
 
+    checks_database: ClassVar[bool] = False
+    """Whether `insert_if_at` is implemented."""
+
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: Row, tables_id: object) -> list[Inserted]:
+        """Insert a row only if the session has this `tables_id`. The transaction stays usable either way."""
+        raise NotImplementedError
+
     @abstractmethod
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         """Return the pending and running records of these jobs and keys. Reads without a lock."""

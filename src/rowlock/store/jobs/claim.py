@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
-from dataclasses import replace
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
@@ -13,10 +11,9 @@ from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
 from rowlock.store.db import database_now
 from rowlock.store.dialects import claim_queries as sql
-from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.settle import success_update
-from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimResult, Peek, Source, claim_order
+from rowlock.store.types import LIMITED, READY, Claimed, ClaimResult, Peek, Source
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -62,69 +59,4 @@ def settle_and_claim(
     """
     source = prepared(conn, db, source)
     update = success_update(db, successes) if successes else None
-    if db.dialect.claims_in_one_statement:
-        return db.dialect.claim(conn, db, source, limit, suspects, update)
-    # Read before BEGIN: with nothing to do, SQLite's write lock isn't needed.
-    candidates = read_front(conn, db, source, {READY: limit}, suspects=suspects)
-    with db.transaction(conn) if candidates else nullcontext():
-        claimed = _claim_candidates(conn, db, source, candidates, limit, suspects)
-        return ClaimResult(claimed, db.dialect.fenced_update(conn, db, *update) if update else set())
-
-
-def _claim_candidates(
-    conn: Connection, db: SqlContext, source: Source, candidates: list[Candidate], limit: int, suspects: Admit
-) -> list[Claimed]:
-    """Claim the candidates. If other workers took or locked some, read more to fill the limit."""
-    claimed, tried, window = list[Claimed](), set[int](), limit
-    while True:
-        untried = [each for each in candidates if each.id not in tried]
-        if chosen := suspects.among(untried, lambda each: each.suspect):
-            taken = db.dialect.take(conn, db, source, chosen, limit - len(claimed))
-            claimed += taken
-            suspects = suspects.after(record.suspect for record in taken)
-            tried.update(each.id for each in chosen)
-        if len(claimed) == limit or len(candidates) < window:
-            break
-        window *= 4
-        candidates = read_front(conn, db, source, {READY: window}, suspects=suspects)
-    return sorted(claimed, key=claim_order)
-
-
-def read_front(
-    conn: Connection, db: SqlContext, source: Source, limits: Mapping[str, int], *, suspects: Admit
-) -> list[Candidate]:
-    """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
-    if source.by_version:
-        mixed = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
-        due, _ = db.dialect.read_by_version(conn, db, source, mixed, suspects)
-        if parked := {key: limit for key, limit in limits.items() if key not in mixed}:  # a wait list has one version
-            due += read_front(conn, db, replace(source, by_version=False), parked, suspects=suspects)
-        return sorted(due, key=claim_order)
-    statement = sql.candidates(len(limits), db.dialect.due_hint, db.dialect.scan_now(db), suspects=suspects)
-    params = sql.parameters(db, source, limits) | {f"limit{n}": limit for n, limit in enumerate(limits.values())}
-    by_key: dict[str, list[Candidate]] = {}
-    for row in fetch(conn, statement, params):
-        by_key.setdefault(row.wait_key, []).append(row)
-    front: list[Candidate] = []
-    for key, rows in by_key.items():
-        due = [row for row in rows if row.is_due]
-        if len(due) < len(rows) == limits[key]:  # future jobs may hide due jobs of a lower priority
-            due = _read_by_priority(conn, db, source, key, limits[key], suspects=suspects)
-        front += due
-    return sorted(front, key=claim_order)
-
-
-def _read_by_priority(
-    conn: Connection, db: SqlContext, source: Source, wait_key: str, limit: int, *, suspects: Admit
-) -> list[Candidate]:
-    dialect, due = db.dialect, list[Candidate]()
-    statement = sql.candidates(1, dialect.due_hint, dialect.scan_now(db), suspects=suspects, one_priority=True)
-    priority = sql.BEFORE_ALL
-    while len(due) < limit:
-        levels = list(dialect.levels(conn, db, source, [wait_key], priority))
-        if not levels or levels[-1].wait > 0:
-            break
-        priority = levels[-1].priority
-        params = sql.parameters(db, source, [wait_key]) | {"priority": priority, "limit0": limit - len(due)}
-        due += fetch(conn, statement, params)
-    return due
+    return db.dialect.claim(conn, db, source, limit, suspects, update)

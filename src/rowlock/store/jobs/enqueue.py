@@ -13,8 +13,9 @@ from rowlock.errors import RowlockError
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.job import Job
 from rowlock.store.feature import Requests
+from rowlock.store.installation import last_tables_id
 from rowlock.store.jobs.insert import Insertion
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.operation import On, Operation, Step, check_database
 from rowlock.store.payload_schemas import save_for_enqueue
 
 if TYPE_CHECKING:
@@ -29,11 +30,12 @@ def enqueue(
     Without a caller, the jobs are committed on return. Raises `EnqueueValueError`, `EnqueueBusy`, the errors of
     `operation.run`, and any error with which a feature rejects the enqueue.
     """
-    now = db.clock.host_now()
-    for job, of_job in requests.items():
-        for request in of_job:
-            request.check_expiry(job.name, now)
+    _check_expiry(db, requests)
     extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
+    if caller is not None:
+        if not extra and (written := (yield from _join_unchecked(db, requests))):
+            return written
+        yield from check_database(db)
     yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema for job in requests}, caller)
     insertions = _insertions(db, requests)
     several = bool(extra) or len(insertions) > 1
@@ -66,6 +68,24 @@ def enqueue(
         if extra:
             yield Step(after_insert)
     return {job: each.results() for job, each in insertions.items()}
+
+
+def _check_expiry(db: Database, requests: Requests) -> None:
+    now = db.clock.host_now()
+    for job, of_job in requests.items():
+        for request in of_job:
+            request.check_expiry(job.name, now)
+
+
+def _join_unchecked(db: Database, requests: Requests) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
+    """Try an INSERT that checks the caller's database itself, which saves a round trip. Return nothing if it can't."""
+    if db.dialect.enqueue.checks_database and len(requests) == 1:
+        [(job, of_job)] = requests.items()
+        if len(of_job) == 1 and job._parameters.fingerprint in db.payload_schemas:
+            insertion = Insertion(db, job, of_job)
+            if (yield Step(lambda conn: insertion.join_if_at(conn, last_tables_id(conn, db)))):
+                return {job: insertion.results()}
+    return {}
 
 
 def _insertions(db: Database, requests: Requests) -> dict[Job[Any, Any], Insertion]:

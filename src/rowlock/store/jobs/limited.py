@@ -21,7 +21,6 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
-from rowlock.store.jobs.claim import read_front
 from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, claim_order
 
@@ -108,7 +107,7 @@ class _Claim:
                 if (left := self._capacity.left(each.lock_name, each.limit_name))
             }
             limits = {READY: wanted, LIMITED: window, **parked}
-            front = read_front(self._conn, self._db, self._source, limits, suspects=self._suspects)
+            front = self._db.dialect.read_front(self._conn, self._db, self._source, limits, suspects=self._suspects)
             for wait_key in parked.keys() - {each.wait_key for each in front}:
                 delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
             unparked = [each for each in front if each.wait_key == LIMITED]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.store.types import LeaseRef, Renewal, uncached
+from rowlock.store.types import FencedUpdate, LeaseRef, Renewal, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -19,7 +19,7 @@ def renew(conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renew
     renewed: set[int] = set()
     for chunk in batched(leases, db.dialect.max_batch):
         part = [lease._asdict() for lease in chunk]
-        renewed |= db.dialect.fenced_update(conn, db, _extend(db), part)
+        renewed |= db.dialect.fenced_update(conn, db, FencedUpdate(_extend(db), part))
     rest = [lease for lease in leases if lease.id not in renewed]
     if not rest:
         return Renewal(renewed, set(), set())
@@ -29,7 +29,7 @@ def renew(conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renew
 
 def renew_one(conn: Connection, db: SqlContext, lease: LeaseRef) -> bool:
     """Renew one lease, waiting for the row lock. Return False if the lease is lost by then."""
-    return bool(db.dialect.fenced_update(conn, db, _extend(db), [lease._asdict()], wait=True))
+    return bool(db.dialect.fenced_update(conn, db, FencedUpdate(_extend(db), [lease._asdict()]), wait=True))
 
 
 def verify_holds(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:

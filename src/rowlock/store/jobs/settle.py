@@ -55,7 +55,7 @@ def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repe
 def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpdate:
     """Return an update that marks jobs as succeeded, to run together with a claim. It stores no results."""
     records = [{"id": each.id, "token": each.token} for each in successes]
-    return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records)
+    return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records, ends_jobs=True)
 
 
 def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
@@ -90,8 +90,9 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
         for kind, records in kinds.items():
             assignments = _assignments(db.dialect, kind)
             for part in batched(records, db.dialect.max_batch):
+                update = FencedUpdate(assignments, part, ends_jobs=kind.state is not State.PENDING)
                 with db.transaction(conn) if kind.inserts_row else nullcontext():
-                    held = db.dialect.fenced_update(conn, db, assignments, part, wait=wait)
+                    held = db.dialect.fenced_update(conn, db, update, wait=wait)
                     if kind.inserts_row and held:
                         _write_related_rows(conn, db, kind, [each for each in settlements if each.id in held])
                 done |= held

@@ -16,7 +16,7 @@ from rowlock.store.dialects.postgresql import queries as postgresql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.dialects.postgresql.queries import cached_text
 from rowlock.store.dialects.time_columns import TimeColumns
-from rowlock.store.types import Candidate, Claimed, ClaimResult, FencedUpdate, Records, Source
+from rowlock.store.types import Candidate, Claimed, ClaimResult, FencedUpdate, Source
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -57,7 +57,7 @@ class Citus(PostgreSQL):
         lock = postgresql.claim(self.now(db), suspects, sql.read_locked, by_version=source.by_version)
         with db.transaction(conn):
             claimed = self._lock_and_start(conn, db, source, lock, {"limit": limit})
-            return ClaimResult(claimed, self.fenced_update(conn, db, *also) if also else set())
+            return ClaimResult(claimed, self.fenced_update(conn, db, also) if also else set())
 
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
@@ -79,14 +79,15 @@ class Citus(PostgreSQL):
         return self._claimed(self._run_claim(conn, db, source, sql.START, locked), source)
 
     def fenced_update(
-        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False
     ) -> set[int]:
+        assignments, records = update.assignments, update.records
         lock = cached_text(sql.lock_running(super().now(db), wait=wait))
         with db.transaction(conn):
             rows = fetch(conn, lock, {"ids": [record["id"] for record in records]} | db.now_params())
             valid = {(row.id, row.token) for row in rows}
             if held := [record for record in records if (record["id"], record["token"]) in valid]:
                 params, varying = postgresql.values_of(assignments, held)
-                update = sql.update_locked(assignments, varying)
-                conn.execute(cached_text(update), params | {"locked_at": rows[0].now})
+                change = sql.update_locked(assignments, varying)
+                conn.execute(cached_text(change), params | {"locked_at": rows[0].now})
             return {record["id"] for record in held}

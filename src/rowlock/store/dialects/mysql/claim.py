@@ -2,6 +2,9 @@
 
 A locking read locks every row that it examines, even with SKIP LOCKED. A sorted read that returned 5 rows locked 3,000,
 and the next worker got none.
+
+A claim takes two round trips, also if it settles other jobs. The first begins a transaction and locks the rows. The
+second changes them and commits.
 """
 
 from __future__ import annotations
@@ -15,20 +18,34 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S, Dialect, fetch
-from rowlock.store.dialects.claim_queries import claimed_from, named_tuples, parameters
+from rowlock.model.suspects import Admit
+from rowlock.store import direct
+from rowlock.store.dialects import claim_queries
+from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S, Dialect
+from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.mysql import queries as sql
-from rowlock.store.types import Candidate, Claimed, Level, Source
+from rowlock.store.types import (
+    READY,
+    Candidate,
+    Claimed,
+    ClaimResult,
+    FencedUpdate,
+    Level,
+    Source,
+    claim_order,
+)
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 MAX_PAGE = 256
 """Max jobs per wait key that `levels` reads in one statement."""
+SPARE_CANDIDATES = 4
+"""How many more jobs a claim reads than it needs, in case other workers have locked some."""
 
 
 class ClaimHooks(Dialect):
-    """The hooks that `store/jobs/claim.py` calls."""
+    """The hooks for polls and claims."""
 
     def levels(
         self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
@@ -36,7 +53,7 @@ class ClaimHooks(Dialect):
         behind, page = dict.fromkeys(wait_keys, after), 1
         while behind:
             params = parameters(db, source, behind) | {f"after{n}": each for n, each in enumerate(behind.values())}
-            rows = fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
+            rows = direct.fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
             behind = {row.wait_key: behind[row.wait_key] for row in rows}
             for row in sorted(rows, key=lambda row: (row.priority, row.wait_us)):
                 if row.wait_key in behind and row.priority > behind[row.wait_key]:
@@ -46,6 +63,46 @@ class ClaimHooks(Dialect):
                         del behind[row.wait_key]
             # Where each priority has few jobs, a longer page saves round trips.
             page = min(4 * len({row.priority for row in rows}), MAX_PAGE)
+
+    def claim(
+        self,
+        conn: Connection,
+        db: DialectContext,
+        source: Source,
+        limit: int,
+        suspects: Admit,
+        also: FencedUpdate | None,
+    ) -> ClaimResult:
+        if source.by_version or db.in_transaction(conn):
+            return super().claim(conn, db, source, limit, suspects, also)
+        now, nonce, window = self.scan_now(db), secrets.token_hex(12), limit + SPARE_CANDIDATES
+        params = parameters(db, source, [READY]) | {"nonce": nonce, "claimed_by": source.claimed_by}
+        params |= {"limit": limit, "limit0": window, "last": window - 1}
+        front = claim_queries.candidates(1, self.due_hint, now, suspects=suspects)
+        reads = ["BEGIN", sql.last_candidate(now), sql.lock_front(front, now)]
+        if tokens := {record["id"]: record["token"] for record in (also.records if also else ())}:
+            reads.append(sql.hold_with_keys(self.in_ids(list(tokens)), now))
+        with db.transaction(conn, scripted=True):
+            _, last, due, *running = (result.rows for result in run_all(conn, reads, params))
+            claimed = _claimed(suspects.among(due, lambda row: row.suspect), source, nonce)
+            saw_all = len(due) < limit and all(row.has_last_priority and not row.is_due for row in last)
+            writes: list[str] = []
+            if saw_all or len(claimed) == limit:
+                writes = self._start(db, claimed)
+            elif any(not row.is_due for row in last):  # future jobs may hide due ones of a lower priority
+                candidates = self._read_by_priority(conn, db, source, READY, limit, suspects=suspects)
+                claimed = self._claim_candidates(conn, db, source, candidates, limit, suspects)
+            else:  # locked jobs or suspects may hide others
+                claimed = super().claim(conn, db, source, limit, suspects, None).claimed
+            held = {row.id for rows in running for row in rows if row.token == tokens[row.id] and row.has_key}
+            if also and held:
+                # This statement begins after the locks are held, and checks the leases again (L2).
+                records = [record for record in also.records if record["id"] in held]
+                writes.append(sql.fenced_update(also.assignments, records, self.in_ids(sorted(held)), now, params))
+            *written, _ = run_all(conn, [*writes, "COMMIT"], params)
+        if held and written[-1].rowcount < len(held):
+            held.clear()  # a lease has just expired; the settler finds out which one
+        return ClaimResult(sorted(claimed, key=claim_order), held)
 
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
@@ -58,17 +115,18 @@ class ClaimHooks(Dialect):
             part = [ids.popleft() for _ in range(min(needed, len(ids), self.max_batch))]
             while ids and len(part) < self.max_batch and ids[0] > max(part):
                 part.append(ids.popleft())
-            rows = run(conn, sql.lock_due(self.in_ids(part), needed, self.scan_now(db)), db.now_params())
-            claimed += [
-                claimed_from(row, source, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, suspect=row.suspect)
-                for row in named_tuples(rows)
-                if (row.job, row.fingerprint) in source.versions.lease_ms
-            ]
-        params = {"nonce": nonce, "claimed_by": source.claimed_by} | db.now_params()
-        for lease_ms in {record.lease_ms for record in claimed}:
-            in_ids = self.in_ids([record.id for record in claimed if record.lease_ms == lease_ms])
-            run(conn, sql.take(in_ids, self.now(db)), params | {"lease_ms": lease_ms})
+            locked = run(conn, sql.lock_due(self.in_ids(part), needed, self.scan_now(db)), db.now_params())
+            claimed += _claimed(locked.rows, source, nonce)
+        for statement in self._start(db, claimed):
+            run(conn, statement, {"nonce": nonce, "claimed_by": source.claimed_by} | db.now_params())
         return claimed
+
+    def _start(self, db: DialectContext, claimed: Sequence[Claimed]) -> list[str]:
+        """Return the statements that mark these locked jobs as running."""
+        by_lease: dict[int, list[int]] = {}
+        for record in claimed:
+            by_lease.setdefault(record.lease_ms, []).append(record.id)
+        return [sql.take(self.in_ids(ids), lease_ms, self.now(db)) for lease_ms, ids in by_lease.items()]
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:
         # Write the row, because row locks are local to a cluster node. A concurrent write then fails at commit.
@@ -100,6 +158,19 @@ class ClaimHooks(Dialect):
                 conn.invalidate()
 
 
-def run(conn: Connection, statement: str, params: Mapping[str, Any]) -> Any:
+def _claimed(rows: Sequence[Any], source: Source, nonce: str) -> list[Claimed]:
+    return [
+        claimed_from(row, source, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, suspect=row.suspect)
+        for row in rows
+        if (row.job, row.fingerprint) in source.versions.lease_ms
+    ]
+
+
+def run(conn: Connection, statement: str, params: Mapping[str, Any]) -> direct.Result:
     """Run a statement without compiling it in SQLAlchemy. Its inlined ids make it different each time."""
-    return conn.exec_driver_sql(*sql.bound(statement, params))
+    return direct.execute(conn, *sql.bound(statement, params))
+
+
+def run_all(conn: Connection, statements: Sequence[str], params: Mapping[str, Any]) -> list[direct.Result]:
+    """Run several statements like `run`, in one round trip if the connection allows it."""
+    return direct.execute_all(conn, [sql.bound(statement, {})[0] for statement in statements], params)

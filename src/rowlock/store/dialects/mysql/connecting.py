@@ -21,6 +21,7 @@ from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 
 CLIENT_SSL = 2048
 """The protocol's capability flag for TLS."""
+CLIENT_MULTI_STATEMENTS = 1 << 16
 FOR_OTHER_CLIENTS = (
     *("reconnect", "connection_limit", "pool_timeout", "serverTimezone"),
     *("allowPublicKeyRetrieval", "allow_public_key_retrieval"),
@@ -54,6 +55,11 @@ def recipe(url: URL, backend: str, *, is_async: bool) -> EngineRecipe | None:
     # The drivers would encode the password as Latin-1, but the server has it as UTF-8.
     password = {"password": url.password.encode()} if url.password else {}
     return EngineRecipe(rest.set(drivername=f"{backend}+{driver}", query=query), password, partial(connect, tls))
+
+
+def ask_for_multi_statements(_dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> None:
+    """Add the capability flag for several statements in one request. This is a listener for `do_connect`."""
+    params["client_flag"] = params.get("client_flag", 0) | CLIENT_MULTI_STATEMENTS
 
 
 def aiomysql_sends_bytes() -> bool:

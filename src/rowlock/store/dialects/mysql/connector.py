@@ -6,7 +6,8 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from sqlalchemy.engine import Connection
+from sqlalchemy import event
+from sqlalchemy.engine import Connection, Engine
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
@@ -49,6 +50,9 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, self.dialect.name, is_async=is_async)
+
+    def allow_scripts(self, engine: Engine) -> None:
+        event.listen(engine, "do_connect", connecting.ask_for_multi_statements)
 
     def check_callers_driver(self, conn: Connection) -> None:
         if conn.dialect.driver == "aiomysql" and not connecting.aiomysql_sends_bytes():

@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.model.batched import batched
+from rowlock.store import direct
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
@@ -37,14 +38,17 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     """The hooks that `store/jobs/enqueue.py` calls."""
 
     checks_keys_on_own_connection: ClassVar[bool] = True
+    checks_database: ClassVar[bool] = True
     returning: ClassVar[str] = ""
     """The RETURNING clause for job inserts. Empty on MySQL, which doesn't support RETURNING."""
 
     for_share: ClassVar[str] = "FOR SHARE NOWAIT"
     """The clause that takes a shared lock without waiting."""
 
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
-        statement, params = self._insert(conn, db, rows)
+    def insert(
+        self, conn: Connection, db: DialectContext, rows: Sequence[Row], database: object = None
+    ) -> list[Inserted]:
+        statement, params = self._insert(conn, db, rows, database)
         count = len(rows)
         if sql.may_be_long(params, count) and sql.size_of(statement, params, count) > server.longest_statement(conn):
             for row in rows:  # check every row first, so that nothing is inserted if one is too large
@@ -53,14 +57,14 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 half = count // 2
                 return self.insert(conn, db, rows[:half]) + self.insert(conn, db, rows[half:])
         try:
-            result = conn.exec_driver_sql(statement + self.returning, params | db.now_params())
+            result = direct.execute(conn, statement + self.returning, params | db.now_params())
         except DBAPIError as error:
             # Use a plain INSERT. IGNORE would hide other errors, and ON DUPLICATE KEY would lock the existing job.
             if server.code(error) == server.DUPLICATE:
                 return []
             raise
         if self.returning:
-            return [Inserted(nonce, id_) for nonce, id_ in result]
+            return [Inserted(nonce, id_) for nonce, id_ in result.rows]
         if len(rows) == 1:
             return [Inserted(rows[0].nonce, result.lastrowid)]
         made = conn.exec_driver_sql(
@@ -69,9 +73,19 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         )
         return [Inserted(nonce, id_) for nonce, id_ in made]
 
-    def _insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> tuple[str, dict[str, Any]]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: Row, tables_id: object) -> list[Inserted]:
+        try:
+            return self.insert(conn, db, [row], None if db.schema else tables_id)
+        except DBAPIError as error:
+            if server.code(error) in server.OTHER_DATABASE:
+                return []
+            raise
+
+    def _insert(
+        self, conn: Connection, db: DialectContext, rows: Sequence[Row], database: object = None
+    ) -> tuple[str, dict[str, Any]]:
         statement, params = sql.insert(
-            rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db
+            rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db, database
         )
         if not sql.is_ascii(params) and not server.uses_utf8mb4(conn):
             return sql.as_bytes(statement, params)
@@ -123,7 +137,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         found: Found = []
         for part in batched(wanted, MAX_PROBES):
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
-            rows = run(conn, sql.find_recent(len(part), self.dialect.callers_now(db)), params | db.now_params())
+            rows = run(conn, sql.find_recent(len(part), self.dialect.callers_now(db)), params | db.now_params()).rows
             found += [KeyedJob(server.key_of(row.done_key), row.id, row.state) for row in rows]
         return found
 

@@ -2,6 +2,9 @@
 
 With `SET STATEMENT innodb_lock_wait_timeout = 0 FOR …`, one UPDATE either changes all its rows, or fails immediately if
 one is locked. Only then does it fall back to MySQL's SELECT … SKIP LOCKED followed by an UPDATE.
+
+That is unsafe inside a transaction: with `innodb_rollback_on_timeout`, a locked row would undo all of it. A claim
+doesn't need the fast path, because its settlement shares the claim's round trips.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
 from rowlock.store.dialects.mysql.dialect import MySQL
 from rowlock.store.dialects.mysql.enqueue import MySQLEnqueue
-from rowlock.store.types import Records
+from rowlock.store.types import FencedUpdate, Records
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -50,13 +53,13 @@ class MariaDB(MySQL):
         return f"ON DUPLICATE KEY UPDATE {', '.join(f'{column} = VALUES({column})' for column in columns)}"
 
     def fenced_update(
-        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False
     ) -> set[int]:
         if not wait and not db.in_transaction(conn):
-            done = self._update_at_once(conn, db, assignments, records)
+            done = self._update_at_once(conn, db, update.assignments, update.records)
             if done:
                 return done
-        return super().fenced_update(conn, db, assignments, records, wait=wait)
+        return super().fenced_update(conn, db, update, wait=wait)
 
     def _update_at_once(self, conn: Connection, db: DialectContext, assignments: str, records: Records) -> set[int]:
         """Update all records in one statement. Update none if a row is locked or a lease was lost.
@@ -77,4 +80,4 @@ class MariaDB(MySQL):
         if changed in {0, len(records)}:
             return {record["id"] for record in records} if changed else set()
         # A lease expired between the subquery and the update.
-        return {row.id for row in run(conn, sql.changed_of(ids, pairs, self.now(db)), params)}
+        return {row.id for row in run(conn, sql.changed_of(ids, pairs, self.now(db)), params).rows}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import text
+from sqlalchemy import TextClause, text
 
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future, unexpired
 from rowlock.store.types import IS_CANCELLED, PARAMETERS, SUSPICION, UNPARK, Records, Row
@@ -40,24 +40,56 @@ def next_levels(wait_keys: int, now: str) -> Any:
     return text("\nUNION ALL".join(probes))
 
 
-def lock_due(in_ids: str, limit: int, now: str) -> str:
-    """Build the SELECT that locks the given jobs if still due. It returns `attempt` already incremented."""
+def _claimable(now: str) -> str:
+    return f"t.state = 'pending' AND t.run_at <= {now} AND t.attempt < t.max_attempts AND {unexpired(now)}"
+
+
+def _claimed_columns(now: str) -> str:
+    """Return what a claim reads of a job. `attempt` is already incremented."""
+    return f"""t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt,
+       t.max_attempts, t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {SUSPICION} AS suspect,
+       TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us"""
+
+
+@lru_cache(maxsize=8)
+def lock_front(front: TextClause, now: str) -> str:
+    """Build the SELECT that reads the candidates `front` without locks, and locks the first `:limit` that are due.
+
+    FOR UPDATE doesn't reach into a derived table. The server sorts the candidates before the join, so it stops locking
+    at the LIMIT.
+    """
     return f"""
-SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt, t.max_attempts,
-       t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {SUSPICION} AS suspect,
-       TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us
+SELECT {_claimed_columns(now)}
+  FROM ({front.text}) AS c
+  STRAIGHT_JOIN rowlock_job t {ID_HINT} ON t.id = c.id
+ WHERE c.is_due AND {_claimable(now)}
+ ORDER BY c.priority, c.run_at, c.id LIMIT :limit FOR UPDATE SKIP LOCKED"""
+
+
+def last_candidate(now: str) -> str:
+    """Build the query for the pending job at position `:last`, which tells whether due jobs may follow it."""
+    return f"""
+SELECT t.run_at <= {now} AS is_due,
+       t.priority = (SELECT MAX(t.priority) FROM rowlock_job t WHERE {pending(":key0")}) AS has_last_priority
+  FROM rowlock_job t FORCE INDEX (rowlock_job_due) WHERE {pending(":key0")}
+ ORDER BY t.priority, t.run_at, t.id LIMIT 1 OFFSET :last"""
+
+
+def lock_due(in_ids: str, limit: int, now: str) -> str:
+    """Build the SELECT that locks the given jobs if still due."""
+    return f"""
+SELECT {_claimed_columns(now)}
   FROM rowlock_job t {ID_HINT}
- WHERE t.id {in_ids} AND t.state = 'pending' AND t.run_at <= {now} AND t.attempt < t.max_attempts
-   AND {unexpired(now)}
+ WHERE t.id {in_ids} AND {_claimable(now)}
  ORDER BY t.id LIMIT {limit} FOR UPDATE SKIP LOCKED"""
 
 
-def take(in_ids: str, now: str) -> str:
+def take(in_ids: str, lease_ms: int, now: str) -> str:
     """Build the UPDATE that marks locked jobs as running. Each token is the claim's nonce plus the job id."""
     return f"""
 UPDATE rowlock_job {ID_HINT}
    SET state = 'running', attempt = attempt + 1, token = CONCAT(:nonce, LOWER(HEX(id))), {UNPARK},
-       lease_expires_at = {now} + INTERVAL :lease_ms * 1000 MICROSECOND, claimed_by = :claimed_by, claimed_at = {now}
+       lease_expires_at = {now} + INTERVAL {lease_ms} * 1000 MICROSECOND, claimed_by = :claimed_by, claimed_at = {now}
  WHERE id {in_ids}"""
 
 
@@ -75,6 +107,18 @@ def hold_running(in_ids: str, *, wait: bool) -> str:
         f"SELECT id, token, active_key FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND state = 'running'"
         f" ORDER BY id FOR UPDATE{'' if wait else ' SKIP LOCKED'}"
     )
+
+
+def hold_with_keys(in_ids: str, now: str) -> str:
+    """Lock the given running jobs and their keys' index entries, without waiting. `has_key` says if the latter worked.
+
+    `k.state` is outside the index. The server may scan a covering index whole, despite the hint.
+    """
+    return f"""
+SELECT t.id, t.token, t.active_key IS NULL OR k.state IS NOT NULL AS has_key
+  FROM rowlock_job t {ID_HINT}
+  LEFT JOIN rowlock_job k FORCE INDEX (rowlock_job_active_key) ON k.active_key = t.active_key
+ WHERE t.id {in_ids} AND t.state = 'running' AND t.lease_expires_at > {now} FOR UPDATE SKIP LOCKED"""
 
 
 def fenced_update(assignments: str, records: Records, in_ids: str, now: str, params: dict[str, Any]) -> str:
@@ -131,7 +175,12 @@ def changed_of(in_ids: str, pairs: str, now: str) -> str:
 
 def bound(statement: str, params: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     """Convert `:name` parameters to the driver's `%(name)s` style."""
-    return re.sub(r":(\w+)", r"%(\1)s", statement), dict(params)
+    return _with_marks(statement), dict(params)
+
+
+@lru_cache(maxsize=32)  # statements with ids in their text pass through, and the frequent ones stay
+def _with_marks(statement: str) -> str:
+    return re.sub(r":(\w+)", r"%(\1)s", statement)
 
 
 _COLUMNS = (
@@ -140,10 +189,12 @@ _COLUMNS = (
 )
 
 
-def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[str, dict[str, Any]]:
+def insert(
+    rows: Sequence[Row], now: str, to_db: Callable[[Any], Any], database: object = None
+) -> tuple[str, dict[str, Any]]:
     """Build a multi-row INSERT. `now` must be in UTC, whatever the time zone of the caller's session.
 
-    A value that all rows share is passed as a single parameter.
+    A value that all rows share is passed as a single parameter. With `database`, a single row fails in any other one.
     """
     first = rows[0]
     params: dict[str, Any] = {"job": first.job}
@@ -158,9 +209,12 @@ def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[
         same = all(value == column[0] for value in column)
         marks[name] = f"%({name})s" if same else f"%({name}{{n}})s"
         params |= {name: column[0]} if same else {f"{name}{n}": value for n, value in enumerate(column)}
+    state = "'pending'"
+    if database is not None:  # HEX ignores collations and the session's character set
+        state = f"IF(HEX(DATABASE()) = '{str(database).encode().hex().upper()}', 'pending', NULL)"
     shape = (
         f"(%(job)s, {marks['fingerprint']}, {marks['payload']}, {marks['key']}, {marks['queue']}, {{priority}},"
-        f" 'pending', {{due}}, 0, %(max_attempts)s, %(timeout)s, {marks['headers']}, {marks['nonce']}, {now}"
+        f" {state}, {{due}}, 0, %(max_attempts)s, %(timeout)s, {marks['headers']}, {marks['nonce']}, {now}"
         f"{''.join(f', {marks[name]}' for name in more)})"
     )
     values: list[str] = []

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
 
+from rowlock.store import direct
 from rowlock.store.dialects.base import DialectPart, fetch
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.postgresql import queries as sql
@@ -45,7 +46,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
                 params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
                 made = self._insert_and_notify(conn, statement, params)
             else:
-                made = fetch(conn, sql.cached_text(statement, "token", "id"), params)
+                made = direct.fetch(conn, sql.cached_text(statement, "token", "id"), params)
         return [Inserted(row.token, row.id) for row in made]
 
     def notify(self, conn: Connection, db: DialectContext, queue: str) -> None:
@@ -63,7 +64,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return db.notify_throttle.inserting(due if notifies else (), autocommit=autocommit)
 
     def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
-        return fetch(conn, sql.cached_text(statement + sql.AND_NOTIFY, "token", "id", "count"), params)
+        return direct.fetch(conn, sql.cached_text(statement + sql.AND_NOTIFY, "token", "id", "count"), params)
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         rows = fetch(conn, sql.cached_text(sql.FIND_ACTIVE), {"jobs": list(jobs), "keys": list(keys)})

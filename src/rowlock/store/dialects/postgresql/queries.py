@@ -107,26 +107,6 @@ RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.
           {IS_CANCELLED} AS cancelled"""
 
 
-CLAIMED_COLUMNS = (
-    "id",
-    "job",
-    "fingerprint",
-    "payload",
-    "key",
-    "priority",
-    "run_at",
-    "attempt",
-    "max_attempts",
-    "timeout_ms",
-    "headers",
-    "token",
-    "waited",
-    "suspect",
-    "cancelled",
-)
-"""The columns that a claim statement returns, in order."""
-
-
 @lru_cache(maxsize=16)
 def settle_and_claim(claim: str, settle: str) -> str:
     """Combine a claim and a settlement in one statement. It returns at least one row, with the settled ids."""

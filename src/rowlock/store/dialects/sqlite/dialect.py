@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from sqlalchemy import ColumnElement, Text, literal_column
 from sqlalchemy.engine import Connection
 
+from rowlock.store import direct
 from rowlock.store.dialects.base import Dialect
-from rowlock.store.dialects.claim_queries import claimed_from, named_tuples, parameters
+from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.dialects.sqlite.catalog import SQLiteCatalog
 from rowlock.store.dialects.sqlite.connector import SQLiteConnector
@@ -25,8 +26,8 @@ from rowlock.store.types import (
     PARAMETERS,
     Candidate,
     Claimed,
+    FencedUpdate,
     IndexHints,
-    Records,
     Signals,
     Source,
 )
@@ -93,7 +94,7 @@ class SQLite(Dialect):
         while part := list(islice(ids, min(limit - len(claimed), self.max_batch))):
             room = sql.places(len(part))
             named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
-            for row in named_tuples(conn.exec_driver_sql(sql.take(room, len(given)), params | named)):
+            for row in direct.execute(conn, sql.take(room, len(given)), params | named).rows:
                 waited = (now - from_text(row.run_at)).total_seconds()
                 record = claimed_from(row, source, token=row.token, waited=waited, suspect=suspects[row.id])
                 if row.covering_ms > record.lease_ms:
@@ -105,14 +106,15 @@ class SQLite(Dialect):
         return db.transaction(conn)
 
     def fenced_update(
-        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False
     ) -> set[int]:
+        assignments, records = update.assignments, update.records
         with db.transaction(conn):
             now = db.now_params()["rl_now"]
             names = [name for name in PARAMETERS if f"{{{name}}}" in assignments]
             first = records[0]
             if all(record[name] == first[name] for record in records[1:] for name in names):
-                return set(conn.exec_driver_sql(*sql.fenced(assignments, records, now)).scalars().all())
+                return {row.id for row in direct.execute(conn, *sql.fenced(assignments, records, now)).rows}
             each = sql.fenced_each(assignments)
             return {one["id"] for one in records if conn.exec_driver_sql(each, {**one, "rl_now": now}).rowcount}
 

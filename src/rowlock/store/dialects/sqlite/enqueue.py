@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
+from rowlock.store import direct
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.types import (
@@ -57,8 +58,7 @@ class SQLiteEnqueue(EnqueueHooks):
         ]
         statement = sql.insert(one=len(rows) == 1, limited=limited)
         if len(rows) == 1:
-            made = conn.exec_driver_sql(statement, params[0]).first()
-            return [] if made is None else [Inserted(made.token, made.id)]
+            return [Inserted(made.token, made.id) for made in direct.execute(conn, statement, params[0]).rows]
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
         conn.exec_driver_sql(statement, params)
         if rows[0].key is None and getattr(conn.connection.dbapi_connection, "in_transaction", False):
