@@ -1,1 +1,1 @@
-"""Speed, as ratios in one run: Rowlock beside the bare loop that does the same by hand. `make bench`."""
+"""The measurements behind the figures in the docs: `make bench`."""

@@ -1,4 +1,4 @@
-"""How fast one worker process empties a queue of no-op records, beside the bare loop at the same slots and loop.
+"""How fast one worker process empties a queue of no-op records.
 
 The clock runs from the first handler call to the moment when no row is unsettled, seen from outside.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import subprocess
 import sys
 import tempfile
@@ -17,7 +16,6 @@ from typing import NamedTuple
 
 import sqlalchemy as sa
 
-from bench import bare_jobs, program
 from bench.places import Place, settle_down
 
 LIMIT_S = 300
@@ -30,42 +28,11 @@ class Run(NamedTuple):
     cpu_us: float | None
 
 
-def bare(place: Place, *, records: int, slots: int, loop: str) -> Run:
-    """The hand-written loop."""
-    place.execute("DROP TABLE IF EXISTS bench_jobs", *bare_jobs.TABLE[place.kind])
-    engine = place.engine()
-    with engine.connect() as conn, conn.begin():
-        for start in range(0, records, 1_000):
-            rows = [{"payload": f'{{"n": {n}}}'} for n in range(start, min(start + 1_000, records))]
-            conn.execute(sa.text("INSERT INTO bench_jobs (payload) VALUES (:payload)"), rows)
-    engine.dispose()
-    return _drain(place, "bench.bare_jobs", bare_jobs.UNSETTLED, records, slots, loop)
-
-
-def rowlock(place: Place, *, records: int, slots: int, loop: str, limits: str = "") -> Run:
-    """Rowlock. `limits` as in `bench.program`."""
-    app, noop = program.application(place.url, slots, limits)
-    app.migrate()
-    place.execute("DELETE FROM rowlock_job")
-    some = random.Random(1)
-    noop.enqueue_many([program.Input(n, some.randrange(1_000)) for n in range(records)])
-    app.close()
-    return enqueued(place, records=records, slots=slots, loop=loop, limits=limits)
-
-
-def enqueued(place: Place, *, records: int, slots: int, loop: str, limits: str = "") -> Run:
-    """Rowlock, on jobs of `bench.program` that are enqueued already."""
-    unsettled = "SELECT count(*) FROM rowlock_job WHERE state IN ('pending', 'running')"
-    return _drain(place, "bench.program", unsettled, records, slots, loop, limits)
-
-
-def _drain(place: Place, module: str, unsettled: str, records: int, slots: int, loop: str, *more: str) -> Run:
+def enqueued(place: Place, *, records: int, slots: int) -> Run:
+    """Run the jobs of `bench.program` that are enqueued already."""
     settle_down(place)
-    command = [sys.executable, "-m", module, place.url, str(slots), loop, *more]
-    return measured(command, place, unsettled, records)
-
-
-def measured(command: list[str], place: Place, unsettled: str, records: int) -> Run:
+    command = [sys.executable, "-m", "bench.program", place.url, str(slots)]
+    unsettled = "SELECT count(*) FROM rowlock_job WHERE state IN ('pending', 'running')"
     with tempfile.NamedTemporaryFile("r", suffix=".events") as events:
         env = {**os.environ, "BENCH_EVENTS": events.name, "BENCH_TARGET": str(records)}
         process = subprocess.Popen(command, env=env, stderr=subprocess.PIPE)

@@ -13,12 +13,17 @@ import sqlalchemy as sa
 from starlette.testclient import TestClient
 
 from bench import program
-from bench.claims import HISTORY
 from bench.places import Place, settle_down
 from rowlock import Access
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.history import IDS_PER_BUCKET, Counters, add
+
+HISTORY = {
+    "postgresql": "generate_series(1, {n}) AS g(i)",
+    "mariadb": "seq_1_to_{n}",
+    "sqlite": "(WITH RECURSIVE g(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM g WHERE i < {n}) SELECT i FROM g)",
+}
 
 JOBS = 100
 """The number of job names that had attempts in every quarter of an hour of the last week."""

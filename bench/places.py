@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import shutil
 import socket
@@ -10,6 +11,7 @@ import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -107,6 +109,29 @@ def _redis() -> Generator[str]:
             yield f"redis://127.0.0.1:{port}/0"
         finally:
             server.kill()
+
+
+def statements_so_far(place: Place) -> int | None:
+    """Return the server's count of statements, or None if it has none.
+
+    PostgreSQL counts this database's transactions, a little late. MySQL and MariaDB count for the whole server.
+    """
+    if place.kind not in DEFAULTS:
+        return None
+    query = "SHOW GLOBAL STATUS LIKE 'Questions'"
+    if place.kind == "postgresql":
+        name = make_url(place.url).database
+        query = f"SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = '{name}'"
+    with _counter(place.kind).connect() as conn:
+        return int(conn.exec_driver_sql(query).one()[-1])
+
+
+@cache
+def _counter(kind: str) -> sa.Engine:
+    """Return an engine that stays connected, because a new connection's statements would be counted."""
+    engine = Place(kind, DEFAULTS[kind]).engine()
+    atexit.register(engine.dispose)
+    return engine
 
 
 def settle_down(place: Place) -> None:

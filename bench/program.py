@@ -1,7 +1,4 @@
-"""The program under measurement: one no-op job. `python -m bench.program URL SLOTS LOOP` works until it is killed.
-
-A fourth word gives the job a limit that is never reached ("limit"), or one of 1,000 locks ("locks").
-"""
+"""The program under measurement: one no-op job. `python -m bench.program URL SLOTS` works until it is killed."""
 
 from __future__ import annotations
 
@@ -10,7 +7,6 @@ import json
 import os
 import sys
 import time
-from collections.abc import Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,7 +20,6 @@ TARGET = int(os.environ.get("BENCH_TARGET", "0"))
 @dataclass(frozen=True)
 class Input:
     n: int
-    lock: int = 0
 
 
 class Calls:
@@ -50,30 +45,17 @@ async def handler(input: Input) -> None:
     Calls.one()
 
 
-LIMITS: dict[str, Any] = {"": {}, "limit": {"limit": "never"}, "locks": {"lock": "lock:{lock}"}}
-
-
-def application(url: str, slots: int = 100, limits: str = "") -> tuple[App, Job[Input, Any]]:
+def application(url: str, slots: int = 100) -> tuple[App, Job[Input, Any]]:
     """An application of its own on this database, and its one job."""
     app = App(settings={"database": {"default": {"url": url}}, "job": {"queues": {"bench": slots}}})
-    app.limit("never", concurrency=10_000)
-    return app, app.job(max_attempts=5, timeout=30, name="noop", queue="bench", **LIMITS[limits])(handler)
+    return app, app.job(max_attempts=5, timeout=30, name="noop", queue="bench")(handler)
 
 
-async def work(url: str, slots: int, limits: str = "") -> None:
-    app, _ = application(url, slots, limits)
+async def work(url: str, slots: int) -> None:
+    app, _ = application(url, slots)
     async with app.worker():
         await asyncio.Event().wait()
 
 
-def run(work: Coroutine[Any, Any, None], loop: str) -> None:
-    if loop == "uvloop":
-        import uvloop
-
-        uvloop.run(work)
-    else:
-        asyncio.run(work)
-
-
 if __name__ == "__main__":
-    run(work(sys.argv[1], int(sys.argv[2]), *sys.argv[4:]), sys.argv[3])
+    asyncio.run(work(sys.argv[1], int(sys.argv[2])))

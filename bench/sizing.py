@@ -67,7 +67,7 @@ def measure(server: own.OwnServer, case: str, jobs: int) -> Cost:
             for each in inputs:
                 noop.enqueue(each)
         enqueuer_s = time.process_time() - enqueuer_s
-    run = drain.enqueued(here, records=jobs, slots=SLOTS[case], loop="asyncio")
+    run = drain.enqueued(here, records=jobs, slots=SLOTS[case])
     here.execute("DELETE FROM rowlock_job", *(["VACUUM rowlock_job"] if here.kind == "postgresql" else []))
     server_s, log = _cpu_s(server) - server_s, _log_bytes(here) - log
     return Cost(server_s / jobs * 1e6, enqueuer_s / jobs * 1e6, run.cpu_us or float("nan"), log / jobs)

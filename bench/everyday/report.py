@@ -18,6 +18,10 @@ PANELS = (
     ("network", "jobs_per_s", "Empty jobs a second with 1 ms of network delay: 200 declared jobs, 4 slots"),
     ("backlog-200", "enqueues_per_s", "Single enqueues a second"),
     ("steady-200", "p50_ms", "Median ms from enqueue to start, at 50 jobs a second (less is better)"),
+    ("light-0", "cpu_ms_per_s", "An idle worker's CPU time, in ms a second (less is better)"),
+    ("light-20", "cpu_ms_per_s", "A worker's CPU time at 20 jobs a second, in ms a second (less is better)"),
+    ("light-0", "statements_per_s", "An idle worker's statements a second (less is better)"),
+    ("light-20", "statements_per_s", "A worker's statements a second at 20 jobs a second (less is better)"),
 )
 Panels = dict[str, dict[str, float]]
 """The values by title and contender."""
@@ -29,7 +33,7 @@ def panels(rows: list[dict[str, Any]]) -> Panels:
     found: Panels = {}
     for scenario, figure, title in PANELS:
         for row in rows:
-            if row["of"]["scenario"] == scenario:
+            if row["of"]["scenario"] == scenario and figure in row:
                 name = f"{row['of']['library'].capitalize()}, {DATABASES[row['database']]}"
                 found.setdefault(title, {})[name] = row[figure]
     return found
@@ -43,7 +47,7 @@ def chart(found: Panels) -> str:
         shapes.append(f'<text x="16" y="{y}" font-weight="bold">{title}</text>')
         for name, value in values.items():
             y += 22
-            width = round(430 * value / max(values.values()))
+            width = round(430 * value / (max(values.values()) or 1))
             colour = "#0f766e" if name.startswith("Rowlock") else "#9ca3af"
             shapes += [
                 f'<text x="200" y="{y}" text-anchor="end">{name}</text>',

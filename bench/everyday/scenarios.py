@@ -16,9 +16,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
+from bench.drain import cpu_s
 from bench.everyday.libraries import COMMANDS, EVENT, PROGRAMS, Program, functions
 from bench.everyday.network import delayed
-from bench.places import Place, place
+from bench.places import Place, place, statements_so_far
 from rowlock import App
 
 WARM_UP = 20
@@ -28,13 +31,17 @@ MEMORY_STEP = 10_000
 
 
 class Scenario(NamedTuple):
-    """With `per_second`, jobs arrive while the worker runs. Otherwise all are enqueued before it starts."""
+    """With `per_second`, jobs arrive while the worker runs. Otherwise all are enqueued before it starts.
+
+    A `light` scenario measures what the worker costs, instead of its speed.
+    """
 
     declared: int
     slots: int = 4
     work_ms: int = 0
     per_second: int = 0
     delay_ms: int = 0
+    light: bool = False
 
 
 SCENARIOS = {
@@ -43,6 +50,8 @@ SCENARIOS = {
     "io": Scenario(declared=20, slots=32, work_ms=10),
     "steady-200": Scenario(declared=200, per_second=50),
     "network": Scenario(declared=200, delay_ms=1),
+    "light-0": Scenario(declared=200, light=True),
+    "light-20": Scenario(declared=200, per_second=20, light=True),
 }
 
 
@@ -52,9 +61,12 @@ class Worker:
     events: Path
     log: Path
 
+    def done(self) -> int:
+        return self.events.stat().st_size // EVENT.size
+
     def wait_for(self, jobs: int) -> None:
         deadline = time.monotonic() + TIMEOUT_S
-        while (done := self.events.stat().st_size // EVENT.size) < jobs:
+        while (done := self.done()) < jobs:
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"the worker ran only {done} of {jobs} jobs:\n{self.log.read_text()[-2000:]}")
             time.sleep(0.02)
@@ -64,14 +76,22 @@ class Worker:
         self.wait_for(WARM_UP + jobs)
         return list(EVENT.iter_unpack(self.events.read_bytes()))[WARM_UP:]
 
+    def cpu_ms(self) -> float:
+        """Return the CPU time that all of the worker's processes have used so far."""
+        parent = psutil.Process(self.process.pid)
+        return 1000 * sum(
+            cpu_s(each.pid) or sum(each.cpu_times()[:2]) for each in (parent, *parent.children(recursive=True))
+        )
+
     def resident_mib(self) -> float:
         return int(subprocess.check_output(["ps", "-o", "rss=", "-p", str(self.process.pid)])) / 1024
 
 
 def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[str, float]:
-    """Return `jobs_per_s` and `enqueues_per_s`.
+    """Return `jobs_per_s` and `enqueues_per_s`, and the CPU time of the worker and the enqueuing process for each.
 
     A steady scenario runs a tenth of `jobs`, and returns `p50_ms` and `p99_ms` from the enqueue call to the start.
+    A light one lasts a second for every 200 `jobs`, and returns the worker's `cpu_ms_per_s` and `statements_per_s`.
     """
     with (
         place(database, "_everyday") as here,
@@ -79,6 +99,9 @@ def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[
     ):
         program.setup()
         _enqueue(program, WARM_UP)
+        if scenario.light:
+            with _worker(scenario, library, here.url) as worker:
+                return _cost(worker, program, here, scenario.per_second, seconds=jobs / 200)
         if scenario.per_second:
             jobs = max(2, jobs // 10)
             with _worker(scenario, library, here.url) as worker:
@@ -87,10 +110,35 @@ def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[
                 waits = [1000 * (started - sent) for sent, started, _ in worker.times(jobs)]
             percentiles = statistics.quantiles(waits, n=100, method="inclusive")
             return {"p50_ms": percentiles[49], "p99_ms": percentiles[98]}
+        began = time.process_time()
         enqueue_s = _enqueue(program, jobs)
+        enqueue_cpu_s = time.process_time() - began
         with _worker(scenario, library, here.url) as worker:
+            worker.wait_for(WARM_UP)
+            cpu_ms, left = worker.cpu_ms(), WARM_UP + jobs - worker.done()
             ends = [ended for _, _, ended in worker.times(jobs)]
-        return {"jobs_per_s": (jobs - 1) / (max(ends) - min(ends)), "enqueues_per_s": jobs / enqueue_s}
+            cpu_ms = worker.cpu_ms() - cpu_ms
+        return {
+            "jobs_per_s": (jobs - 1) / (max(ends) - min(ends)),
+            "job_cpu_us": 1000 * cpu_ms / max(1, left),
+            "enqueues_per_s": jobs / enqueue_s,
+            "enqueue_cpu_us": 1e6 * enqueue_cpu_s / jobs,
+        }
+
+
+def _cost(worker: Worker, program: Program, here: Place, per_second: int, seconds: float) -> dict[str, float]:
+    worker.wait_for(WARM_UP)
+    time.sleep(seconds * 0.8)  # PostgreSQL can take 10 s to count the statements of the start
+    jobs = round(per_second * seconds)
+    before, cpu_ms, began = statements_so_far(here), worker.cpu_ms(), time.monotonic()
+    _enqueue(program, jobs, per_second)
+    worker.wait_for(WARM_UP + jobs)
+    time.sleep(max(0, began + seconds - time.monotonic()))
+    seconds = time.monotonic() - began
+    cost = {"cpu_ms_per_s": (worker.cpu_ms() - cpu_ms) / seconds}
+    if before is not None and (after := statements_so_far(here)) is not None:
+        cost["statements_per_s"] = max(0, after - before - jobs) / seconds  # without the enqueues
+    return cost
 
 
 def memory(here: Place, jobs: int) -> tuple[float, float]:

@@ -22,8 +22,6 @@ ROOT = Path(__file__).parents[2]
 SMALL = (
     "--library=rowlock",
     "--jobs=100",
-    "--records",
-    "400",
     "--rounds",
     "1",
     "--singles",
@@ -32,11 +30,8 @@ SMALL = (
     "1000",
     "--history",
     "5000",
-    "--backlog",
-    "1000",
 )
 NOWHERE = "postgresql://nobody@127.0.0.1:1/nothing"
-MANY = {"sqlite": 0.35}
 
 
 def bench(folder: Path, *arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
@@ -49,39 +44,26 @@ def rows(folder: Path) -> list[dict[str, Any]]:
 
 def within_ten_times_the_bounds(found: list[dict[str, Any]]) -> None:
     for row in found:
-        if row["part"] == "drain":
-            assert row["rate"] > 100, row
-            assert row["ratio"] > 0.5 / 10, row
-        elif row["part"] == "limits":
-            assert row["ratio"] > 0.5 / 10, row
-        elif row["part"] == "tables":
-            assert row["ratio"] > {1: 0.5, 16: 0.7}[row["batch"]] / 10, row
-        elif row["of"] == {"what": "many"}:
-            assert row["ratio"] > MANY.get(row["database"], 0.5) / 10, row
-        elif row["of"] in ({"what": "sync"}, {"what": "async"}):
-            assert row["times"] < 3 * 10, row
-        elif "p50_ms" in row:
+        if "p50_ms" in row:
             assert row["p50_ms"] < 10 * 25, row
-        elif row["part"] == "claims":
-            assert row["full_ms"] < 10 * max(row["empty_ms"], 1.0), row
+        elif "jobs_per_s" in row:
+            assert row["jobs_per_s"] > 500 / 10, row
+        elif "cpu_ms_per_s" in row:
+            assert 0 < row["cpu_ms_per_s"] < 10 * 80, row
 
 
 @pytest.mark.rest
 def test_an_interrupted_benchmark_resumes(tmp_path: Path) -> None:
-    parts = ("--database", "sqlite", "claims", "enqueue")
+    parts = ("--database", "sqlite", "idle", "memory")
     first = bench(tmp_path, "--quick", *SMALL, *parts)
     assert first.returncode == 0, first.stderr
     found = rows(tmp_path)
     assert len(first.stdout.splitlines()) == len(found)
-    kept = [line for line in (tmp_path / "out.jsonl").read_text().splitlines(keepends=True) if '"look"' not in line]
+    kept = [line for line in (tmp_path / "out.jsonl").read_text().splitlines(keepends=True) if '"idle"' not in line]
     (tmp_path / "out.jsonl").write_text("".join(kept) + '{"database": "sql')
     again = bench(tmp_path, "--quick", "--resume", *SMALL, *parts)
     assert again.returncode == 0, again.stderr
-    assert [line.split()[:3] for line in again.stdout.splitlines()] == [
-        ["sqlite", "claims", "enqueue"],
-        ["sqlite", "claims", "claim"],
-        ["sqlite", "claims", "look"],
-    ]
+    assert [line.split()[:2] for line in again.stdout.splitlines()] == [["sqlite", "idle"]]
 
 
 @pytest.mark.rest
@@ -93,18 +75,11 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     assert [(row["part"], row["of"]) for row in found if row["part"] != "pages"] == [
         *(
             ("everyday", {"scenario": name, "library": "rowlock"})
-            for name in ("backlog", "backlog-200", "io", "steady-200")
+            for name in ("backlog", "backlog-200", "io", "steady-200", "light-0", "light-20")
         ),
         ("idle", {}),
         ("memory", {"jobs": 5000}),
-        ("drain", {"slots": 100, "loop": "asyncio"}),
-        *(("limits", {"limits": name, "slots": 100}) for name in ("limit", "locks")),
-        *(("enqueue", {"what": name}) for name in ("sync", "async", "keyed", "many")),
-        *(("claims", {"what": name}) for name in ("enqueue", "claim", "look")),
         ("schedules", {}),
-        ("sweep", {"backlog": 1000}),
-        *(("tables", {"form": form, "batch": batch}) for form in ("lease", "advisory") for batch in (1, 16)),
-        *(("processes", {"what": what}) for what in ("slots", "cores")),
     ]
 
     (tmp_path / "assets").mkdir()
@@ -116,6 +91,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     title, name, figure, *_ = (each.text or "" for each in ET.fromstring(chart).findall("{*}text"))
     assert name == "Rowlock, SQLite"
     assert float(figure.replace(",", "")) == pytest.approx(found[1]["jobs_per_s"], abs=0.5)
+    assert "An idle worker's CPU time" in chart
     assert f"| {title} | {figure} |" in page.read_text()
 
 
@@ -135,11 +111,11 @@ def test_a_kept_database_is_loaded_once(tmp_path: Path) -> None:
 @pytest.mark.rest
 def test_a_server_that_is_missing_is_left_out(tmp_path: Path) -> None:
     two = ("--database", "postgresql", "--database", "sqlite")
-    done = bench(tmp_path, "--quick", *SMALL, *two, "enqueue", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
+    done = bench(tmp_path, "--quick", *SMALL, *two, "idle", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
     assert done.returncode == 0, done.stderr
     assert "postgresql: left out, OperationalError" in done.stderr
     assert {row["database"] for row in rows(tmp_path)} == {"sqlite"}
-    alone = bench(tmp_path, "--quick", *SMALL, *two[:2], "enqueue", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
+    alone = bench(tmp_path, "--quick", *SMALL, *two[:2], "idle", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
     assert alone.returncode == 1
 
 
@@ -151,9 +127,9 @@ def test_each_database_is_within_ten_times_the_bounds(tmp_path: Path, kind: str)
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
-    parts = {"drain", "limits", "enqueue", "claims", "schedules", "sweep", "tables", "processes", "pages"}
-    parts |= {"everyday", "idle", "memory"}
-    assert {row["part"] for row in found} == parts | ({"notify"} if kind == "postgresql" else set())
+    parts = {"everyday", "idle", "memory", "schedules", "pages"}
+    parts |= {"postgresql": {"notify", "snapshot"}, "mariadb": {"snapshot"}}.get(kind, set())
+    assert {row["part"] for row in found} == parts
     within_ten_times_the_bounds(found)
 
 
