@@ -350,9 +350,11 @@ async def test_an_idle_worker_does_not_poll_for_cancels(make: Callable[..., Live
             beat = live.app.health()["loops"]["canceller"]["beat"]
             await wait_until_async(lambda: live.app.health()["loops"]["canceller"]["beat"] not in {beat, None})
             assert sent == []
-            job.enqueue()
-            await wait_until_async(lambda: len(sent) > 2)
-            signals["end"].set()
+            running = job.enqueue()
+            await wait_until_async(lambda: live.told("claimed"))
+            await live.app.jobs.acancel(running.id)
+            await live.ended(running)
+            assert sent
     finally:
         sa.event.remove(sa.Engine, "before_cursor_execute", note)
 

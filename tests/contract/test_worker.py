@@ -27,6 +27,7 @@ from support.failures import CODES, database_error
 from support.jobtable import failing
 from support.live import Live
 from support.races import Blocker
+from support.statements import all_statements
 from support.waiting import Signals, wait_until, wait_until_async
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
@@ -295,21 +296,6 @@ async def test_a_settlement_whose_response_was_lost_recognises_its_own_effect(
 # --- K3, C7: an idle worker -------------------------------------------------------------------------------------------
 
 
-@contextmanager
-def all_statements(database: Database) -> Iterator[list[str]]:
-    sent: list[str] = []
-
-    def note(connection: sa.Connection, _cursor: Any, statement: str, *_: Any) -> None:
-        if connection.engine.url.database == database.parsed.database:
-            sent.append(statement.strip())
-
-    sa.event.listen(sa.Engine, "before_cursor_execute", note)
-    try:
-        yield sent
-    finally:
-        sa.event.remove(sa.Engine, "before_cursor_execute", note)
-
-
 async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Live], database: Database) -> None:
     # contract: K3, C7
     live = make(poll_ms=15)
@@ -333,17 +319,11 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
                 begun = asyncio.get_running_loop().time()
                 await wait_until_async(lambda: len(sent) >= 40)
                 polls = (asyncio.get_running_loop().time() - begun) / 0.015
-                if len(set(sent)) <= 8 and not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", each) for each in sent):
+                if not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", each) for each in sent):
                     break
-    assert sum("rowlock_debounce" in statement for statement in sent) <= polls / 4 + 3
     assert not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", statement) for statement in sent)
-    sent = [statement for statement in sent if not re.search("rowlock_debounce|SELECT id, expires_at", statement)]
-    kinds = Counter(sent)
-    looks = sum(number for _, number in kinds.most_common(2))
-    # Two queues, one read each a poll; of the rescuer and the announcer at most a round (every 5 s, every minute).
-    assert looks >= len(sent) - 8
     # MySQL and MariaDB need up to one read for each priority that has only future jobs.
-    reads = 3 + 1 if database.dialect in {"mariadb", "mysql"} else 2
+    reads = 3 + 1 if database.dialect in {"mariadb", "mysql"} else 1
     assert len(sent) <= reads * polls + 10
 
 

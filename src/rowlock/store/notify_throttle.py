@@ -1,7 +1,7 @@
 """Limits how often the inserts of one process notify workers.
 
 PostgreSQL commits notifying transactions one at a time, on the whole server. A worker that was just woken polls again
-within milliseconds, so it also finds the jobs whose notification was left out.
+when the longest gap has passed, so it also finds the jobs whose notification was left out.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rowlock.worker.clock import monotonic
@@ -20,6 +21,7 @@ from rowlock.worker.query_limiter import Unlimited
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
+    from rowlock.store.probes import Probe
     from rowlock.worker.monitoring.health import Beat
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.query_limiter import QueryLimiter
@@ -28,6 +30,8 @@ T = TypeVar("T")
 MAX_CRASHES = 5
 WITHIN_S = 60.0
 MIN_POLL_S = 0.005
+POLLER_GRACE_S = 0.25
+"""How late the poller may be before a service polls for itself."""
 
 
 def adaptive_interval(work: float, longest_s: float) -> float:
@@ -37,6 +41,17 @@ def adaptive_interval(work: float, longest_s: float) -> float:
 
 class NoProgress(Exception):  # noqa: N818 - a state, not a bug
     """Raised by an iteration that reached the database, but got none of its work done. The message has no secrets."""
+
+
+@dataclass(slots=True)
+class Pause:
+    """A service's sleep between two rounds."""
+
+    over: asyncio.Future[None]
+    timer: asyncio.TimerHandle
+    ends_at: float
+    interval_s: float
+    """The result of `work`, or 0 for a backoff."""
 
 
 class Service(ABC):
@@ -56,7 +71,8 @@ class Service(ABC):
         self._limiter: QueryLimiter | Unlimited = Unlimited()
         self._stopped = False
         self._woken = False
-        self._pause: asyncio.Future[None] | None = None
+        self._interval_s = 0.0
+        self._pause: Pause | None = None
 
     def limit_queries(self, limiter: QueryLimiter) -> None:
         """Make `query` wait for a permit from `limiter`. Call this before starting the service."""
@@ -75,6 +91,13 @@ class Service(ABC):
         An iteration that returns 0 must have awaited something, or it would starve the event loop.
         """
 
+    def probe(self) -> Probe | None:
+        """Return queries that tell when `work` next has something to do, or None if it must run anyway.
+
+        The `Poller` sends them with those of the other services, and skips this service's rounds while it has no work.
+        """
+        return None
+
     async def catch_up(self) -> None:
         """Do all work that is due, without pausing. A drain in the test kit calls this instead of `run`."""
         await self.work()
@@ -87,9 +110,10 @@ class Service(ABC):
         try:
             while not self._stopped:
                 self.health.begin_round()
-                self._woken = False
+                self._woken, self._interval_s = False, 0.0
                 try:
-                    pause_s = self._limiter.pause(await self.work(), self.max_idle_pause_s)
+                    self._interval_s = await self.work()
+                    pause_s = self._scaled_s(self._interval_s)
                 except NoProgress as reason:
                     await self._back_off(self.health.made_no_progress(str(reason)))
                     continue
@@ -109,8 +133,36 @@ class Service(ABC):
     def wake(self) -> None:
         """Interrupt the current sleep, or skip the next one. Call this on the service's event loop."""
         self._woken = True
-        if self._pause is not None and not self._pause.done():
-            self._pause.set_result(None)
+        if self._pause is not None and not self._pause.over.done():
+            self._pause.over.set_result(None)
+
+    def pause_to_extend(self, poll_s: float) -> Pause | None:
+        """Return the current pause, if it ends within the poller's interval `poll_s`, and isn't shorter than that."""
+        pause = self._pause
+        if pause is None or not pause.interval_s or pause.ends_at > monotonic() + poll_s:
+            return None
+        return pause if self._scaled_s(pause.interval_s) >= poll_s else None
+
+    def probed(self, pause: Pause, wait_s: float, polled_at: float) -> None:
+        """Skip the round that follows `pause`, unless work comes before the next one. `wait_s` is the time until it."""
+        if pause is not self._pause or pause.over.done():  # the probe may be older than the service's last round
+            return
+        pause_s = self._scaled_s(pause.interval_s)
+        if wait_s <= pause_s + POLLER_GRACE_S:
+            self.wake()
+            return
+        pause.timer.cancel()
+        pause.timer = asyncio.get_running_loop().call_later(pause_s + POLLER_GRACE_S, self.wake)
+        pause.ends_at = monotonic() + pause_s
+        self.health.record_idle(pause_s)
+        self.skipped_round(polled_at)
+
+    def skipped_round(self, polled_at: float) -> None:  # noqa: B027 - optional hook
+        """Note that the poller has found no work for this service."""
+
+    def _scaled_s(self, interval_s: float) -> float:
+        """Return the pause for a result of `work`. It is longer in an idle tenant schema."""
+        return self._limiter.pause(interval_s, self.max_idle_pause_s)
 
     def stop(self) -> None:
         """Stop after the current iteration."""
@@ -128,12 +180,12 @@ class Service(ABC):
         if self._woken:
             return
         loop = asyncio.get_running_loop()
-        self._pause = loop.create_future()
         timer = loop.call_later(seconds, self.wake)
+        pause = self._pause = Pause(loop.create_future(), timer, monotonic() + seconds, self._interval_s)
         try:
-            await self._pause
+            await pause.over
         finally:
-            timer.cancel()
+            pause.timer.cancel()
             self._pause = None
 
     def start(self, on_stuck: Callable[[str], None]) -> asyncio.Task[None]:

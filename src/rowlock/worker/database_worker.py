@@ -21,6 +21,7 @@ from rowlock.worker.maintenance.canceller import Canceller
 from rowlock.worker.maintenance.heartbeat import HeartbeatWriter
 from rowlock.worker.maintenance.history_writer import HistoryWriter
 from rowlock.worker.maintenance.listener import Listener
+from rowlock.worker.maintenance.poller import Poller
 from rowlock.worker.maintenance.rescuer import Rescuer
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
@@ -147,6 +148,7 @@ class DatabaseWorker:
                 claimer if writer is None else WriterClaimer(slots, claimer, writer),
                 claiming,
                 poll_s=self._group.idle_poll_s(db),
+                jobs=source,
             )
             if writer is not None:
                 writer.on_free(producer.call)
@@ -168,6 +170,8 @@ class DatabaseWorker:
         context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)
         self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
         self._pollers += self._feature_services
+        services = [*self._serving, *self._pollers, *self.producers]
+        self._pollers.append(Poller(db, health("poller"), services, poll_s=self._group.idle_poll_s(db)))
 
     def start(self) -> None:
         """Start all services."""

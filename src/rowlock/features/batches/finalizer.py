@@ -8,6 +8,8 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from rowlock.features.batches.callbacks import end_batches
+from rowlock.features.batches.sql import any_open
+from rowlock.store.probes import Probe
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 
@@ -52,6 +54,10 @@ class BatchFinalizer(Service):
         """Schedule a poll, because a job of a batch has ended. Calls before that poll are coalesced."""
         if self._soon is None:
             self._soon = asyncio.get_running_loop().call_later(self._soon_s, self.wake)
+
+    def probe(self) -> Probe:
+        """Return the query for open batches."""
+        return Probe([any_open(self.db)])
 
     async def work(self) -> float:
         """End one page of finished batches. Return the seconds until the next poll, 0 if more may remain."""

@@ -155,6 +155,12 @@ SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, ma
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
 
+def any_open(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if any batch is open."""
+    table = f"rowlock_batch {db.dialect.force_index('rowlock_batch_ended_at')}"
+    return f"SELECT {db.dialect.scan_now(db)} FROM {table} WHERE ended_at IS NULL ORDER BY id LIMIT 1"
+
+
 def end_ready(conn: Connection, db: SqlContext, after: int, row_format: BatchFormat) -> EndedPage:
     """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
     ids = [row.id for row in fetch(conn, text(_READY), {"after": after})]

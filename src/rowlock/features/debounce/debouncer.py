@@ -13,6 +13,7 @@ from rowlock.errors import EnqueueBusy
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
 from rowlock.store.db import SqlContext, database_now
+from rowlock.store.probes import Probe
 from rowlock.store.types import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
@@ -68,6 +69,10 @@ class Debouncer(Service):
         self._skipped = 0
         poll_s = self._context.app.settings.job.poll_ms / 1000 * (1 if self._is_used else UNUSED_POLL_FACTOR)
         return min(MAX_POLL_S, poll_s, *(max(MIN_WAIT_S, wait - (monotonic() - began)) for wait in waits))
+
+    def probe(self) -> Probe:
+        """Return the query for debounced calls."""
+        return Probe([sql.any_call(self.db)])
 
     async def catch_up(self) -> None:
         """Handle all calls that are due."""

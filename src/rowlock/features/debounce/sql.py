@@ -112,6 +112,12 @@ def keys_after(conn: Connection, db: SqlContext, job_ids: Collection[int]) -> se
     return {row.key_hash for part in _chunks(job_ids) for row in fetch(conn, successors.where(c.job_id.in_(part)))}
 
 
+def any_call(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if any call is stored."""
+    table = f"rowlock_debounce {db.dialect.force_index('rowlock_debounce_check_at')}"
+    return f"SELECT {db.dialect.scan_now(db)} FROM {table} ORDER BY check_at LIMIT 1"
+
+
 def count_calls(conn: Connection, db: SqlContext) -> int:
     """Count the rows that a worker has to handle now, or when a running job ends."""
     statement = f"""

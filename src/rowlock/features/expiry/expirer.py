@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from rowlock.features.expiry.sql import cancel_expired
+from rowlock.features.expiry.sql import cancel_expired, next_expiry
 from rowlock.model.validation import counted
+from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 from rowlock.worker.monitoring.error_log import log
@@ -34,6 +35,10 @@ class Expirer(Service):
             return 0.0
         self._locked = 0
         return min(MAX_POLL_S, max(MIN_POLL_S, page.wait_s))
+
+    def probe(self) -> Probe:
+        """Return the query for the next expiry time."""
+        return Probe([next_expiry(self.db)])
 
     async def catch_up(self) -> None:
         """Cancel all expired jobs."""

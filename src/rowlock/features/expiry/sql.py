@@ -28,6 +28,12 @@ class ExpiredPage(NamedTuple):
     """The seconds until the next job expires: 0 after a full page, infinite if there is none."""
 
 
+def next_expiry(db: SqlContext) -> str:
+    """Return the query for the earliest expiry time of a pending job."""
+    table = f"rowlock_job {db.dialect.force_index('rowlock_job_expiry')}"
+    return f"SELECT expires_at FROM {table} WHERE {db.dialect.by_expiry()} LIMIT 1"
+
+
 def cancel_expired(conn: Connection, db: SqlContext, offset: int = 0) -> ExpiredPage:
     """Cancel one page of expired pending jobs, after skipping the `offset` earliest. This waits for no row lock."""
     earliest = f"""

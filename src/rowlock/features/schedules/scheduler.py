@@ -20,6 +20,7 @@ from rowlock.model.batched import batched
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.database import Database
+from rowlock.store.probes import Probe
 from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -55,6 +56,8 @@ class Scheduler(Service):
         self._position: Position | None = None
         self._heartbeat_at: datetime | None = None
         self._refreshed_at: datetime | None = None
+        self._clock_offset = timedelta(0)
+        """How far the database's clock is ahead of this host's."""
         self._changed: Sequence[Definition] = ()
         self._failed_at: dict[str, datetime] = {}
         self._warned: set[tuple[str, Fault]] = set()
@@ -66,6 +69,7 @@ class Scheduler(Service):
         if self._dispatcher.started_at is None:
             await self._warn_of_duplicates()
             self._dispatcher.started_at = now
+        self._clock_offset = now - self.db.clock.host_now()
         if self._resolver.declared and _has_passed(heartbeats.INTERVAL, self._heartbeat_at, now):
             await self.query(self.db.arun(heartbeats.write, self._id, self._resolver.declared))
             self._heartbeat_at = now
@@ -81,6 +85,13 @@ class Scheduler(Service):
             return min((next_at - now).total_seconds() + _JUST_AFTER_S, self._poll_s)
         # Without jitter, a worker that can't run a schedule could always lock it just before a worker that can.
         return 0.0 if await self._dispatch(now) else random.uniform(BUSY_PAUSE_S / 2, BUSY_PAUSE_S)  # noqa: S311 - jitter
+
+    def probe(self) -> Probe | None:
+        """Return the query for the next run, unless a heartbeat, a refresh or a changed schedule needs a round."""
+        now = self.db.clock.host_now() + self._clock_offset
+        needs_heartbeat = self._resolver.declared and _has_passed(heartbeats.INTERVAL, self._heartbeat_at, now)
+        needs_round = needs_heartbeat or self._changed or _has_passed(REFRESH, self._refreshed_at, now)
+        return None if needs_round else Probe([sql.NEXT_AT])
 
     async def catch_up(self) -> None:
         """Enqueue all due runs. The test kit uses this, because its clock is frozen."""

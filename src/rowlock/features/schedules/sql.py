@@ -34,6 +34,7 @@ from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 RECENT_RUNS = 10
 ACTIVE = (State.PENDING, State.RUNNING)
+NEXT_AT = "SELECT min(next_at) FROM rowlock_schedule"
 _CHUNK = 250
 _JOB_ID = re.compile("[0-9]{1,18}")
 c = schema.schedule.c
@@ -188,10 +189,9 @@ def page(conn: Connection, search: str | None, after: str | None, limit: int | N
 
 def poll(conn: Connection, db: SqlContext) -> tuple[datetime, datetime | None]:
     """Return the database's time, and when the next schedule is due. This reads one index entry."""
-    earliest = "SELECT min(next_at) FROM rowlock_schedule"
     if db.now_params():
-        return db.clock.host_now(), db.dialect.from_db(conn.exec_driver_sql(earliest).scalar())
-    [row] = fetch(conn, text(f"SELECT {db.dialect.scan_now(db)} AS polled_at, ({earliest}) AS next_at"))
+        return db.clock.host_now(), db.dialect.from_db(conn.exec_driver_sql(NEXT_AT).scalar())
+    [row] = fetch(conn, text(f"SELECT {db.dialect.scan_now(db)} AS polled_at, ({NEXT_AT}) AS next_at"))
     now = db.dialect.from_db(row.polled_at)
     assert now is not None
     return now, db.dialect.from_db(row.next_at)

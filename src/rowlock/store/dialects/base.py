@@ -86,6 +86,9 @@ class Dialect(ABC):
     has_signals: ClassVar[bool] = False
     """Whether workers can be notified of other processes' enqueues. Otherwise they rely on polling."""
 
+    throttles_signals: ClassVar[bool] = False
+    """Whether every enqueue notifies the workers at its commit, except within the window of `NotifyThrottle`."""
+
     def signals(self, connection: Any, *schemas: DialectContext) -> Signals:
         """Start listening for notifications on a dedicated DBAPI connection."""
         raise NotImplementedError
@@ -129,6 +132,10 @@ class Dialect(ABC):
         for row in direct.fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
+
+    def next_run_at(self, db: DialectContext) -> Sequence[str]:
+        """Return the queries of a `Probe` for the jobs of `:queue` that aren't parked."""
+        return (claim_queries.NEXT_RUN_AT,)
 
     @abstractmethod
     def take(

@@ -13,7 +13,7 @@ from sqlalchemy import TextClause, text
 
 from rowlock.model.payload.fingerprint import DIGITS
 from rowlock.model.suspects import Admit, Suspicion
-from rowlock.store.types import SUSPICION, Claimed, DialectContext, Source
+from rowlock.store.types import LIMITED, READY, SUSPICION, Claimed, DialectContext, Source
 
 LEASE_MS = f"""(SELECT v.lease_ms FROM rowlock_version_set v WHERE v.set_id = :set_id AND v.job = t.job
                 AND v.fingerprint IN (t.fingerprint, substr(t.fingerprint, 1, {DIGITS})) LIMIT 1)"""
@@ -80,6 +80,20 @@ level(wait_key, priority, run_at, next_priority) AS (
            ORDER BY t.priority LIMIT 1)
     FROM level l WHERE l.next_priority IS NOT NULL AND (l.run_at IS NULL OR l.run_at > {now}))
 SELECT wait_key, priority, run_at, {now} AS now FROM level WHERE run_at IS NOT NULL""")
+
+
+NEXT_RUN_AT = f"""
+WITH RECURSIVE level(wait_key, priority) AS (
+  SELECT w.wait_key, CAST({BEFORE_ALL} AS bigint)
+    FROM (SELECT CAST('{READY}' AS text) AS wait_key UNION ALL SELECT '{LIMITED}') w WHERE {NOT_PAUSED}
+  UNION ALL
+  SELECT l.wait_key, (SELECT t.priority FROM rowlock_job t WHERE {pending("l.wait_key")} AND t.priority > l.priority
+                       ORDER BY t.priority LIMIT 1)
+    FROM level l WHERE l.priority IS NOT NULL)
+SELECT min((SELECT t.run_at FROM rowlock_job t WHERE {pending("l.wait_key")} AND t.priority = l.priority
+             ORDER BY t.run_at LIMIT 1))
+  FROM level l WHERE l.priority > {BEFORE_ALL}"""
+"""Find the earliest `run_at` of a queue, with two index probes for each priority. Any pending job counts."""
 
 
 @lru_cache(maxsize=256)

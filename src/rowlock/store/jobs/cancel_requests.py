@@ -44,6 +44,11 @@ def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> 
     return set(conn.exec_driver_sql(statement).scalars())  # not `text`, which would cache each list of ids
 
 
+def any_request(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if any cancel request exists."""
+    return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_cancel ORDER BY id LIMIT 1"
+
+
 def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Delete the cancel requests of these jobs."""
     if ids:

@@ -23,6 +23,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import DueRange, due_ranges
+from rowlock.store.probes import Probe
 from rowlock.store.types import ByVersion, JobVersion, Rescued, uncached
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
@@ -66,6 +67,12 @@ def block_unknown(
                 if not (left := left - len(more)):
                     break
     return blocked
+
+
+def any_pending(db: SqlContext) -> Probe:
+    """Return a probe that finds work if any job is pending."""
+    first = f"FROM rowlock_job {db.dialect.due_hint} WHERE state = 'pending' ORDER BY queue, wait_key, priority LIMIT 1"
+    return Probe([f"SELECT {db.dialect.scan_now(db)} {first}"])
 
 
 def unknown_versions(

@@ -15,6 +15,7 @@ from rowlock.store.jobs import limited
 from rowlock.store.jobs.claim import claim, peek, settle_and_claim
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
 from rowlock.store.jobs.settle import settle, settle_one
+from rowlock.store.probes import Probe
 from rowlock.store.types import ClaimResult, Peek, Source
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 WAIT_LIST_POLL_S = 5.0
 """How often to poll for wait lists while none is known. A worker that parks a job sees the wait list at once."""
+_NEXT_WAIT_LIST = "SELECT opens_at FROM rowlock_wait_list WHERE queue = :queue ORDER BY opens_at LIMIT 1"
 
 
 class JobLeases:
@@ -44,6 +46,10 @@ class JobLeases:
     def use(self, source: Source) -> None:
         """Claim from `source` from now on, because the worker has learned more job versions."""
         self.source = source
+
+    def probe(self, db: SqlContext) -> Probe:
+        """Return the queries for the time at which a job is due, or a wait list opens."""
+        return Probe((*db.dialect.next_run_at(db), _NEXT_WAIT_LIST), {"queue": self.source.queue})
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether any record is due."""

@@ -15,6 +15,8 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, lost_before, save
+from rowlock.store.jobs.cancel_requests import any_request
+from rowlock.store.probes import Probe
 from rowlock.store.types import ISOLATE, Rescued, uncached
 from rowlock.store.workers import write_end
 
@@ -22,6 +24,14 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 MAX_PAGES = 50
+
+
+def next_rescue(db: SqlContext) -> Probe:
+    """Return the probe for expired leases, jobs without attempts left, and cancel requests."""
+    table = f"rowlock_job {db.dialect.force_index('rowlock_job_expired')}"
+    expiry = f"SELECT lease_expires_at FROM {table} WHERE state = 'running' ORDER BY lease_expires_at LIMIT 1"
+    exhausted = f"SELECT {db.dialect.scan_now(db)} FROM rowlock_job WHERE {db.dialect.exhausted()} LIMIT 1"
+    return Probe((expiry, exhausted, any_request(db)))
 
 
 def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:

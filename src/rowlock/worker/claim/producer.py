@@ -6,15 +6,17 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.suspects import Admit
+from rowlock.store.notify_throttle import BURST_GAP_S, GAP_S
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed
 from rowlock.worker import fault_points
-from rowlock.worker.background_service import Service, adaptive_interval
+from rowlock.worker.background_service import MIN_POLL_S, Service, adaptive_interval
 from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 
 if TYPE_CHECKING:
     from rowlock.store.jobs.leases import JobLeases
+    from rowlock.store.probes import Probe
     from rowlock.store.sessions.protocols import PooledSource
     from rowlock.store.types import Peek
     from rowlock.worker.claim.slots import Slots
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
 
 PEEK_S = 0.25
 """How often a busy queue polls for jobs with a lock or a limit, which ordinary claims skip."""
+THROTTLED_S = BURST_GAP_S + GAP_S
+"""For this long after a notification, its process may enqueue without sending another."""
 
 
 class Claimer(Protocol):
@@ -48,19 +52,27 @@ class Claimer(Protocol):
 class Producer(Service):
     """Keeps the slots of one queue busy, until it is stopped.
 
-    Set `excludes` if a running record can block others from being claimed. The producer then polls whenever one
-    finishes.
+    `jobs` is the source of a job queue, and None for a queue table. Set `excludes` if a running record can block
+    others from being claimed. The producer then polls whenever one finishes.
     """
 
     max_idle_pause_s = 0.0  # `poll_s` is already scaled for idle schemas, and a longer pause would delay due jobs
 
     def __init__(
-        self, slots: Slots, claimer: Claimer, health: ServiceHealth, *, poll_s: float, excludes: bool = False
+        self,
+        slots: Slots,
+        claimer: Claimer,
+        health: ServiceHealth,
+        *,
+        poll_s: float,
+        jobs: JobLeases | None = None,
+        excludes: bool = False,
     ) -> None:
         super().__init__(slots.db, health)
         self.slots = slots
         self.claimer = claimer
         self._poll_s = poll_s
+        self._jobs = jobs
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
         self._expects_work = slots.db.tenant is None  # tenant schemas are usually idle, so they poll before claiming
@@ -69,6 +81,12 @@ class Producer(Service):
         """Whether `call` was invoked since the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
+        """When work last came without a notification. Polls are frequent for a while after that."""
+        self._notified = False
+        """Whether a notification has arrived since the last claim began."""
+        self._in_burst = False
+        """Whether the last notification came within the throttle's window of the one before."""
+        self._throttled_until = float("-inf")
         slots.on_leave(lambda _: self.on_capacity())
 
     async def work(self) -> float:
@@ -89,11 +107,12 @@ class Producer(Service):
             if not seen.due:
                 slots.found_nothing_due(polled_at)
                 self._expects_work = False
-                pause_s = adaptive_interval(self._worked_at, self._poll_s)
+                pause_s = self._poll_interval_s(polled_at)
                 return pause_s if seen.wait is None else min(pause_s, max(seen.wait, 0.001))
             if slots.resources.draining:
                 return IDLE_HEARTBEAT_S
-        self._claim_requested = False
+        notified, self._notified, self._claim_requested = self._notified, False, False
+        polled_at = monotonic()
         with slots.share.reserve(free, self.wake, is_failing=self.health.is_failing) as reserved:
             if not reserved:
                 return IDLE_HEARTBEAT_S
@@ -101,13 +120,28 @@ class Producer(Service):
         more = started > 0 and not self.claimer.drained
         self._expects_work = more or self._claim_requested
         if started:
-            self._note_work()
+            self._note_work(notified=notified and (started == 1 or not self._in_burst))
         if more:
             await slots.let_short_handlers_end(started)
             return 0.0
         if sure and self.claimer.claimed_limited:
             return 0.0  # poll now, to learn when the next limited job can start
-        return adaptive_interval(self._worked_at, self._poll_s)
+        return self._poll_interval_s(polled_at)
+
+    def _poll_interval_s(self, polled_at: float) -> float:
+        """Return the pause after a poll or a claim that began at `polled_at`, and left no due record."""
+        pause_s = adaptive_interval(self._worked_at, self._poll_s)
+        if polled_at >= self._throttled_until:
+            return pause_s
+        return min(pause_s, max(MIN_POLL_S, self._throttled_until - monotonic()) + 0.001)  # a timer may fire early
+
+    def probe(self) -> Probe | None:
+        """Return the probe of an idle job queue. Queue tables poll for themselves."""
+        return None if self._jobs is None or self._expects_work else self._jobs.probe(self.db)
+
+    def skipped_round(self, polled_at: float) -> None:
+        """Count the poller's result as an empty poll."""
+        self.slots.found_nothing_due(polled_at)
 
     def call(self) -> None:
         """Claim now, because work may be due."""
@@ -117,13 +151,19 @@ class Producer(Service):
     def enqueued(self) -> None:
         """Claim now, and poll again shortly.
 
-        The new job may not be committed yet, and further jobs may arrive without a notification.
+        The new job may not be committed yet, and further jobs may arrive without a notification. Where every
+        commit notifies, one poll after the throttle's window finds them.
         """
-        self._note_work()
+        db, now = self.db, monotonic()
+        if self._jobs is not None and db.has_signals and db.dialect.throttles_signals:
+            self._notified, self._in_burst = True, now < self._throttled_until
+            self._throttled_until = now + THROTTLED_S
+        self._note_work(notified=self._notified)
         self.call()
 
-    def _note_work(self) -> None:
-        self._worked_at = monotonic()
+    def _note_work(self, *, notified: bool) -> None:
+        if not notified:
+            self._worked_at = monotonic()
         self._limiter.note_activity()
 
     def on_capacity(self) -> None:

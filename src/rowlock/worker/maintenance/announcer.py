@@ -13,8 +13,16 @@ from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
-from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, unknown_versions
+from rowlock.store.jobs.known_jobs import (
+    announce,
+    any_pending,
+    block_unknown,
+    left_behind,
+    runnable_blocked,
+    unknown_versions,
+)
 from rowlock.store.jobs.wait_lists import delete_abandoned
+from rowlock.store.probes import Probe
 from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -102,6 +110,10 @@ class Announcer(Service):
                 )
                 self._resources.events.emit_moved(blocked, db.name, self._resources.tally)
         return min(self._pause_s, POLL_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
+
+    def probe(self) -> Probe | None:
+        """Return the query for pending jobs, unless it is nearly time to announce."""
+        return None if monotonic() + POLL_S >= self._announced_at + self._announce_s else any_pending(self.db)
 
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rowlock.model.batched import batched
-from rowlock.store.jobs.cancel_requests import cancel_requested
+from rowlock.store.jobs.cancel_requests import any_request, cancel_requested
+from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.lease_renewer import snapshot
 
@@ -24,6 +25,10 @@ class Canceller(Service):
         super().__init__(db, health)
         self._held = held
         self._poll_s = poll_s
+
+    def probe(self) -> Probe:
+        """Return the query for cancel requests, or no query if no job is running."""
+        return Probe([any_request(self.db)] if self._held else [])
 
     async def work(self) -> float:
         """Cancel the running attempts that have a cancel request."""

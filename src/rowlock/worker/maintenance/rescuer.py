@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from rowlock.model.validation import counted
 from rowlock.store.jobs.cancel_requests import apply_cancels
-from rowlock.store.jobs.rescue import fail_exhausted, rescue
+from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue
+from rowlock.store.probes import Probe
 from rowlock.store.types import Rescued
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -68,6 +69,10 @@ class Rescuer(Service):
             )
             self._emit(exhausted)
         return 0.0 if more or MAX_BATCH in (len(rescued), len(exhausted)) else self._pause_s
+
+    def probe(self) -> Probe:
+        """Return the queries for the next job to rescue, end or cancel."""
+        return next_rescue(self.db)
 
     async def _cancel(self) -> bool:
         """Apply one page of cancel requests for jobs without a worker. Return whether there are more."""

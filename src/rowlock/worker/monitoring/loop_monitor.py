@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.health import Beat
 
 LONGEST_BOUND_S = 10.0
-PAUSE_S = 0.5
+PAUSE_S = 1.0
 
 
 class LoopMonitor:
@@ -45,7 +45,7 @@ class LoopMonitor:
         self._logged = False
 
     async def run(self) -> None:
-        """Poll twice a second until cancelled."""
+        """Poll once a second until cancelled."""
         while True:
             self.poll()
             await asyncio.sleep(PAUSE_S)

@@ -104,6 +104,9 @@ class ClaimHooks(Dialect):
             held.clear()  # a lease has just expired; the settler finds out which one
         return ClaimResult(sorted(claimed, key=claim_order), held)
 
+    def next_run_at(self, db: DialectContext) -> Sequence[str]:
+        return sql.next_run_at(self.scan_now(db))
+
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:

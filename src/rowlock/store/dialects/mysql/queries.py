@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import TextClause, text
 
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future, unexpired
-from rowlock.store.types import IS_CANCELLED, PARAMETERS, SUSPICION, UNPARK, Records, Row
+from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
 """The index hint for every lookup by id.
@@ -38,6 +38,18 @@ def next_levels(wait_keys: int, now: str) -> Any:
         for n in range(wait_keys)
     )
     return text("\nUNION ALL".join(probes))
+
+
+@lru_cache(maxsize=2)
+def next_run_at(now: str) -> tuple[str, ...]:
+    """Build queries for the first `run_at` of each wait key. With several priorities, they return the current time."""
+    return tuple(
+        f"""
+SELECT IF(t.priority = (SELECT MAX(t.priority) FROM rowlock_job t WHERE {pending(f"'{key}'")}), t.run_at, {now})
+  FROM rowlock_job t FORCE INDEX (rowlock_job_due)
+ WHERE {pending(f"'{key}'")} AND {NOT_PAUSED} ORDER BY t.priority, t.run_at LIMIT 1"""
+        for key in (READY, LIMITED)
+    )
 
 
 def _claimable(now: str) -> str:
