@@ -93,6 +93,7 @@ nav:
       - Delete old rows: retention.md
   - Coming from:
       - Celery: from-celery.md
+      - Celery's tasks to plain jobs: celery-to-jobs.md
       - RQ: from-rq.md
       - Procrastinate: from-procrastinate.md
   - Reference:

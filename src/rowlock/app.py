@@ -590,12 +590,19 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
                 settings.origin,
             )
 
+    def _default_settings(self, **defaults: int | None) -> None:
+        """Change defaults of the section `job`. A value that the settings or the command line give stays."""
+        if (settings := self.settings.with_job_defaults(defaults)) is not self.settings:
+            self._parts = replace(self._parts, settings=settings)
+        self._declared.settings = settings.job
+
     def _serve_schemas(self, schemas: Sequence[str]) -> None:
         """Apply `rowlock run --schema`."""
         self._parts = replace(self._parts, settings=self.settings.with_served_schemas(schemas))
 
     def findings(self) -> list[Finding]:
         """Return the problems that `rowlock check` reports for this application. Runs no query."""
+        self.load()
         return [
             *checks.findings(self, self._site),
             *checks.not_included(groups()),
@@ -608,6 +615,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         `queues` are those that the worker will serve, None for all: the number of connections depends on them.
         """
+        self.load()
         checks.refuse(checks.findings(self, self._site, queues))
 
     def migrate(self) -> dict[str, list[str]]:

@@ -86,6 +86,10 @@ def application(argument: str | None) -> App:
         kind = f"{type(found).__module__}.{type(found).__qualname__}"
         raise CommandError(f"{reference} is of type {kind}, not a rowlock.App; name the App, {_REMEDY}")
     found._loaded_as(reference.text)
+    try:
+        found.load()
+    except Exception as error:
+        raise _failure(error, module_name, reference) from error
     return found
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from rowlock.cli import batches, bulk, limits, queues, records, schedules
+from rowlock.cli import batches, bulk, celery, limits, queues, records, schedules
 from rowlock.cli.audit import audit
 from rowlock.cli.check import check
 from rowlock.cli.demo import demo
@@ -72,6 +72,7 @@ root.add_typer(
     _tree("List queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),
     name="queues",
 )
+root.add_typer(_tree("Take over from Celery.", move=celery.move), name="celery")
 root.add_typer(_tree("Inspect batches.", show=batches.show), name="batches")
 _schedules = _tree(
     "List, create, run, pause or delete schedules, and accept changes. Without a command, it lists them.",

@@ -17,7 +17,7 @@ from rowlock.worker.application import AppView
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
 from rowlock.worker.findings import Finding, handler_problems, not_configured
-from rowlock.worker.lease_length import given_lease
+from rowlock.worker.lease_length import given_lease, is_strict
 
 
 def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
@@ -100,7 +100,7 @@ def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database])
         yield "database", not_configured(job.where, job.database, databases)
         return
     if job.has_handler:
-        yield from handler_problems(job, given_lease(job, app.settings), db, strict=app.settings.job.strict)
+        yield from handler_problems(job, given_lease(job, app.settings), db, strict=is_strict(job, app.settings))
 
 
 def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:

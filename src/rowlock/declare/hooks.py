@@ -11,10 +11,12 @@ from rowlock.model.context import Middleware
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.worker.attempts.middleware import name_of
+from rowlock.worker.lifespan import Opener, opener
 from rowlock.worker.monitoring.events import EVENTS, Hooks
 
 F = TypeVar("F", bound=Callable[..., object])
 M = TypeVar("M", bound=Middleware)
+W = TypeVar("W", bound=Opener)
 
 
 class HookDecorators:
@@ -96,6 +98,47 @@ class HookDecorators:
         self._hooks.middleware.append(middleware)
         self._hooks.modules.append(site_of(caller()).module)
         return middleware
+
+    def on_load(self, hook: F) -> F:
+        """Call `hook()` whenever all jobs are needed: by a worker, a handler process, a command or the dashboard.
+
+        Use it to declare jobs that can't be known at import time. It is called several times in a process.
+
+        Args:
+            hook: A sync function. It can raise `DeclarationError`, which `rowlock check` reports.
+
+        Returns:
+            `hook`, so that this works as a decorator.
+
+        Raises:
+            DeclarationError: It isn't a sync function.
+        """
+        self._hooks.on_load.append(_sync(hook, "app.on_load"))
+        self._hooks.modules.append(site_of(caller()).module)
+        return hook
+
+    def load(self) -> None:
+        """Call the hooks of `on_load`, so that `declared_jobs` is complete. Raises what they raise."""
+        for hook in self._hooks.on_load:
+            hook()
+
+    def around_worker(self, hook: W) -> W:
+        """Enter an async context manager before each worker's first claim, and leave it after its last attempt.
+
+        It is like `App(lifespan=…)`, but an application can have several, and handlers don't get what they yield.
+        They are entered inside the lifespan, in the order of their registration.
+
+        Args:
+            hook: A function without arguments that returns an async context manager.
+
+        Returns:
+            `hook`, so that this works as a decorator.
+
+        Raises:
+            DeclarationError: It isn't such a function.
+        """
+        self._hooks.around_worker.append(opener(hook, "app.around_worker: the hook"))
+        return hook
 
     def on_failure(self, hook: F) -> F:
         """Call `hook(exc, ctx)` with the exception of a failed attempt, for example for an error tracker.

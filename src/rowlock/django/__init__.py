@@ -2,13 +2,15 @@
 
 from typing import TYPE_CHECKING
 
+from rowlock.django.hooks import configure
+
 if TYPE_CHECKING:
     from rowlock.app import App
     from rowlock.django.backend import Backend
 
     app: App
 
-__all__ = ["Backend", "app"]
+__all__ = ["Backend", "app", "configure"]
 
 
 def __getattr__(name: str) -> object:

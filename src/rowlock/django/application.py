@@ -24,6 +24,7 @@ from rowlock.django import registry, results, session_watch
 from rowlock.django.config import Config, get_config, routed_alias
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.databases import DjangoDatabases
+from rowlock.django.hooks import run_hooks
 from rowlock.django.middleware import transaction_guard
 from rowlock.django.runner import TaskRunner, silence_duplicate_logs
 from rowlock.django.shared_database import SharedDatabase
@@ -114,6 +115,7 @@ class DjangoApp(App):
         registry.discover()
         for name in list(registry.tasks):
             self.task_job(name)
+        self.load()
 
     def find_task(self, name: str) -> TaskJob | None:
         """Return the task with this name or alias, or None."""
@@ -252,7 +254,9 @@ def get_app() -> DjangoApp:
     if _app is None or _app.config != config:
         with _lock:
             if _app is None:
-                _app = DjangoApp()
+                created = DjangoApp()
+                run_hooks(created)
+                _app = created
             elif _app.config != config:
                 _app.reconfigure()
     return _app

@@ -417,6 +417,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.priority: int = policy.priority
         self._attempt_limits = policy.attempt_limits
         self.retry_on = policy.retry_on
+        self.count_interruptions: bool = policy.count_interruptions
         self.backoff: Backoff | None = policy.backoff
         self.lease: timedelta | None = policy.lease
         self.overrun: timedelta | None = policy.overrun

@@ -47,6 +47,8 @@ class DeclareOptions(TypedDict, total=False):
     """The timeout of each attempt, from the handler's start: 1 ms..1 h. `job.timeout_max_ms` allows up to a day."""
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None
     """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
+    count_interruptions: bool
+    """Count an attempt that a shutdown or an outage interrupts. With `max_attempts=1`, a job never starts twice."""
     aliases: Sequence[str]
     """Earlier names of the job. Calls that were stored under them still belong to it."""
     accepts: Sequence[Earlier]
@@ -112,6 +114,7 @@ class Policy:
 
     attempt_limits: AttemptLimits
     retry_on: tuple[type[BaseException], ...] | None
+    count_interruptions: bool
     aliases: tuple[str, ...]
     accepts: tuple[Earlier, ...]
     database: str
@@ -139,6 +142,7 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
     return Policy(
         attempt_limits=AttemptLimits.read(options, job),
         retry_on=given.read("retry_on", _exception_classes, None),
+        count_interruptions=given.flag("count_interruptions"),
         aliases=_aliases(options.get("aliases", ()), job=job, name=name),
         accepts=_accepts(options.get("accepts", ()), job=job),
         database=database_name(options.get("database", database), who=job),

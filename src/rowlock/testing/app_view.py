@@ -41,6 +41,9 @@ class CaseAppView:
 
     _imports: Sequence[str] = ()
 
+    def load(self) -> None:
+        """Do nothing, because the view is created from a loaded application."""
+
     def validate(self, *, queues: Collection[str] | None = None) -> None:
         """Skip the startup checks, because a test may use an incomplete application."""
 
@@ -48,6 +51,7 @@ class CaseAppView:
 def app_view_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseAppView:
     """Return the application's current declarations, with the test's databases and hooks."""
     app = case.app
+    app.load()
 
     @contextmanager
     def in_case(context: Context) -> Generator[None]:
@@ -60,7 +64,10 @@ def app_view_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseAppView
             at_work.end(context)
 
     hooks = replace(
-        app._hooks, middleware=[in_case, *app._hooks.middleware], on_failure=[*app._hooks.on_failure, at_work.fail]
+        app._hooks,
+        middleware=[in_case, *app._hooks.middleware],
+        on_failure=[*app._hooks.on_failure, at_work.fail],
+        around_worker=[],
     )
     return CaseAppView(
         declared_jobs=app.declared_jobs,

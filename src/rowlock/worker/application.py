@@ -70,6 +70,10 @@ class AppView(Protocol):
         """The modules that a handler process imports to load the application. Empty in the test kit."""
         ...
 
+    def load(self) -> None:
+        """Declare the jobs that the application's `on_load` hooks add."""
+        ...
+
     def validate(self, *, queues: Collection[str] | None = None) -> None:
         """Run the startup checks that need no database, for these `queues` (None: all). Raises `StartRefused`."""
         ...

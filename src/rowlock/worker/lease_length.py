@@ -37,14 +37,19 @@ class DeclaredHandler(Protocol):
         ...
 
 
+def is_strict(job: Job[Any, Any], settings: Settings) -> bool:
+    """Return whether the strict rules for leases apply. Django's tasks and Celery's keep their habits."""
+    return settings.job.strict and job._can_be_typed
+
+
 def given_lease(job: Job[Any, Any], settings: Settings) -> timedelta | None:
     """Return the lease that Rowlock must not change: the job's own or, in a strict application, a given setting."""
-    return job.lease or (settings.given_lease if settings.job.strict else None)
+    return job.lease or (settings.given_lease if is_strict(job, settings) else None)
 
 
 def must_cover_timeout(job: Job[Any, Any], settings: Settings, db: Database) -> bool:
     """Return whether the job may run only under a lease that is longer than its timeout."""
-    return db.writes_alone and (job.transactional or settings.job.strict)
+    return db.writes_alone and (job.transactional or is_strict(job, settings))
 
 
 def lease_of(job: Job[Any, Any], settings: Settings, db: Database) -> timedelta:

@@ -7,7 +7,7 @@ from copy import copy
 from datetime import timedelta
 from typing import Any
 
-from rowlock.errors import StartRefused
+from rowlock.errors import HandlerKilled, StartRefused
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
 from rowlock.model.job import Job
@@ -174,6 +174,8 @@ class JobRegistry:
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
         """Return the settlement for an attempt that ended with `end`."""
+        if isinstance(end, Interrupted) and end.started and self.names[record.job].count_interruptions:
+            end = Raised(HandlerKilled("a shutdown or an outage has interrupted the handler"))
         own = isinstance(end, Blocked | Interrupted | Cancelled)  # the job may have no handler here
         backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
@@ -242,6 +244,7 @@ class KnownVersions(Mapping[JobVersion, Known]):
     """
 
     def __init__(self, app: AppView, db: Database) -> None:
+        app.load()
         self._db = db
         self._timeout_max_ms = app.settings.job.timeout_max_ms
         self._settings = app.settings

@@ -76,7 +76,7 @@ class Worker:
         """Why the worker can't continue, or None. If this is set, the process has to stop, with exit code 1."""
         self._on_stuck: Callable[[], None] = lambda: None
         self._owns_loop = True
-        self._lifespan = Lifespan(app._open_state)
+        self._lifespan = Lifespan(app._open_state, app._hooks.around_worker)
         self._resources: WorkerResources | None = None
         self.database_workers: list[DatabaseWorker] = []
         """One `DatabaseWorker` per served database. Health reports and metrics also read this list."""

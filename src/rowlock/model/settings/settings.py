@@ -195,7 +195,17 @@ class Settings(_Sections, frozen=True, kw_only=True):
 
     def with_workers(self, slots: int) -> Settings:
         """Return the settings with another `job.workers`."""
-        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, workers=slots))
+        job = msgspec.structs.replace(self.job, workers=slots)
+        return msgspec.structs.replace(self, job=job, paths=self.paths | {"job.workers"})
+
+    def with_job_defaults(self, defaults: Mapping[str, int | None]) -> Settings:
+        """Return the settings with other defaults in the section `job`, or the same object if nothing changes."""
+        changes = {
+            name: value
+            for name, value in defaults.items()
+            if value not in (None, getattr(self.job, name)) and not self.given(f"job.{name}")
+        }
+        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, **changes)) if changes else self
 
     def with_served_schemas(self, schemas: Iterable[str]) -> Settings:
         """Return the settings with `schemas` as `runtime.schemas`."""

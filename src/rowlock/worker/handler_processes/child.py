@@ -91,6 +91,8 @@ class Handlers:
             module = importlib.import_module(reference.module)
             if reference.attribute:
                 reference.resolve(module)
+        for app in dict.fromkeys(group.app for group in registered_groups() if group.app is not None):
+            cast("AppView", app).load()
         log_fields.install()
         root = logging.getLogger()
         if not root.handlers:  # otherwise the application configures logging itself

@@ -39,10 +39,12 @@ class Hooks:
     )
     middleware: list[Middleware] = field(default_factory=list[Middleware])
     modules: list[str] = field(default_factory=list[str])
-    """The modules that registered middleware."""
+    """The modules that registered middleware or `on_load` hooks."""
     on_failure: list[Callable[[BaseException, Context], object]] = field(
         default_factory=list[Callable[[BaseException, Context], object]]
     )
+    on_load: list[Callable[[], object]] = field(default_factory=list[Callable[[], object]])
+    around_worker: list[Callable[[], Any]] = field(default_factory=list[Callable[[], Any]])
     events: dict[str, list[Callable[[Any], object]]] = field(default_factory=dict[str, list[Callable[[Any], object]]])
     schemas: dict[str | None, str] = field(default_factory=dict[str | None, str])
     """Maps a database name such as "default.t7" to the tenant schema in which the listeners of its events run."""

@@ -1,0 +1,33 @@
+"""Keep your Celery tasks, and let Rowlock store and run them. Needs `rowlock[celery]`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rowlock.celery.adapter import Adapter
+from rowlock.model.source_location import caller, site_of
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+    from rowlock import App
+
+__all__ = ["attach"]
+
+
+def attach(celery: Celery, app: App | None = None) -> None:
+    """Store the tasks of a Celery application as jobs. `rowlock run` then replaces `celery worker`.
+
+    Call it right after you create the Celery application. It reads no configuration and connects to nothing.
+    From then on, `delay` and `apply_async` join the caller's transaction, as an enqueue does. The default of the
+    setting `job.timeout_max_ms` becomes a day, and that of `job.workers` becomes Celery's `worker_concurrency`.
+
+    Args:
+        celery: The Celery application.
+        app: The Rowlock application. Leave it out in a Django project.
+
+    Raises:
+        DeclarationError: An argument has a wrong type, `celery` is attached to another application already, or this
+            version of Celery isn't supported.
+    """
+    Adapter.attach(celery, app, site_of(caller()).module)

@@ -1,0 +1,82 @@
+"""Connects one Celery application to one Rowlock application."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from celery import Celery
+
+import rowlock
+import rowlock.django
+from rowlock.celery import checks, results, transport
+from rowlock.celery.control import Control
+from rowlock.celery.lifecycle import Lifecycle
+from rowlock.celery.message import Stored
+from rowlock.celery.publisher import Publisher
+from rowlock.celery.revocations import Revocations
+from rowlock.celery.runner import Runner
+from rowlock.celery.task_jobs import TaskJobs
+from rowlock.errors import DeclarationError
+
+adapters: WeakKeyDictionary[rowlock.App, Adapter] = WeakKeyDictionary()
+
+
+class Adapter:
+    """The parts of the adapter. Most need the Rowlock application, which a Django project creates on first use."""
+
+    jobs: TaskJobs
+    publisher: Publisher
+    revocations: Revocations
+
+    def __init__(self, celery: Any, app: rowlock.App | None) -> None:
+        self.celery = celery
+        self._app = app
+
+    @classmethod
+    def attach(cls, celery: Any, app: Any, module: str) -> None:
+        """Check the arguments of `rowlock.celery.attach`, and change the Celery application."""
+        if not isinstance(celery, Celery):
+            raise DeclarationError(f"attach: {celery!r} isn't a Celery application; write attach(celery, app)")
+        if app is not None and not isinstance(app, rowlock.App):
+            raise DeclarationError(f"attach: {app!r} isn't a rowlock.App; write attach(celery, app)")
+        checks.require_internals(celery)
+        if earlier := vars(celery).get("rowlock"):
+            if earlier._app is app:  # noqa: SLF001
+                return
+            raise DeclarationError(f"attach: {celery!r} is attached to another application already; call attach once")
+        adapter = cls(celery, app)
+        if app is None:
+            rowlock.django.configure(adapter._connect)
+        else:
+            adapter._connect(app)
+            app._hooks.modules.append(module)
+        vars(celery)["rowlock"] = adapter
+        transport.install(celery, lambda: adapter.connected().publisher)
+        results.install(celery, lambda: adapter.connected().publisher)
+        celery.control_cls = partial(Control, revocations=lambda: adapter.connected().revocations)
+        vars(celery).pop("control", None)
+        # A thread without a current application would create a new one, which publishes to amqp://localhost.
+        celery.set_default()
+
+    def connected(self) -> Adapter:
+        """Return this adapter with all of its parts. In a Django project, this needs the settings."""
+        if self._app is None:
+            _ = rowlock.django.app
+        return self
+
+    def _connect(self, app: rowlock.App) -> None:
+        if app in adapters:
+            raise DeclarationError(f"attach: {app!r} has a Celery application already; each needs an App of its own")
+        self.jobs = TaskJobs(self.celery, app, self._run)
+        self.publisher = Publisher(self.jobs, is_django=self._app is None)
+        self.revocations = Revocations(self.jobs, self.publisher)
+        self._runner = Runner(self.jobs, self.publisher, self.revocations)
+        lifecycle = Lifecycle(self.jobs, self.revocations, is_django=self._app is None)
+        app.on_load(lifecycle.load)
+        app.around_worker(lifecycle.around_worker)
+        adapters[app] = self
+
+    def _run(self, ctx: rowlock.Context, stored: Stored) -> object:
+        return self._runner.run(ctx, stored)

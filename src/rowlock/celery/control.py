@@ -1,0 +1,128 @@
+"""Answers `celery.control` and `inspect` from Rowlock's tables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from celery.app import control
+from kombu.utils.functional import maybe_list
+
+from rowlock.celery import transport
+from rowlock.celery.revocations import REMEMBER, Revocations
+from rowlock.errors import ArgumentError
+from rowlock.types import WorkerInfo
+
+MAX_LISTED = 1_000
+"""How many waiting tasks `scheduled` and `reserved` list, the newest first."""
+
+
+class Control(control.Control):
+    """Celery's remote control. With a connection to the old broker, it still talks to Celery's workers."""
+
+    def __init__(self, app: Any, revocations: Callable[[], Revocations]) -> None:
+        super().__init__(app)
+        self._revocations = revocations
+        self.mailbox.producer_pool = None  # it leads to Rowlock, but a Celery worker must reply on its own broker
+
+    def broadcast(  # pyright: ignore[reportIncompatibleMethodOverride]  # Celery passes the others by name
+        self,
+        command: str,
+        arguments: dict[str, Any] | None = None,
+        destination: Any = None,
+        connection: Any = None,
+        reply: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Carry out a command. With `reply`, return a list with `{name: answer}` for each live worker."""
+        if connection is not None and connection.transport.driver_type != transport.NAME:
+            return super().broadcast(command, arguments, destination, connection, reply, **options)
+        answer = self._answer(command, arguments or {})
+        if not reply:
+            return None
+        replies = [{_name(each): answer(each)} for each in self._workers() if _is_meant(each, maybe_list(destination))]
+        for each in replies if options.get("callback") else ():
+            options["callback"](each)
+        return replies
+
+    def _answer(self, command: str, arguments: dict[str, Any]) -> Callable[[WorkerInfo], object]:
+        revocations, terminate = self._revocations(), bool(arguments.get("terminate")) or command == "terminate"
+        match command:
+            case "ping":
+                return lambda _: {"ok": "pong"}
+            case "revoke" | "terminate":
+                revocations.revoke(filter(None, maybe_list(arguments["task_id"]) or ()), terminate=terminate)
+                return lambda _: {"ok": f"tasks {arguments['task_id']} flagged as revoked"}
+            case "revoke_by_stamped_headers":
+                revocations.revoke_stamps(arguments["headers"], terminate=terminate)
+                rest = "" if terminate else ", but not terminated"
+                return lambda _: {"ok": f"headers {arguments['headers']} flagged as revoked{rest}"}
+            case "revoked":
+                return lambda _: [each.key for each in revocations.records(job=REMEMBER, state="pending")]
+            case "active":
+                return lambda worker: list(self._tasks(worker, state="running", worker=worker.name))
+            case "reserved":
+                return lambda worker: list(self._waiting(worker, "due"))
+            case "scheduled":
+                return lambda worker: [
+                    {"eta": task["eta"], "priority": task["delivery_info"]["priority"], "request": task}
+                    for task in self._waiting(worker, "scheduled")
+                ]
+            case "registered":
+                revocations.jobs.app.load()
+                return lambda _: sorted(
+                    name for name in revocations.jobs.celery.tasks if not name.startswith("celery.")
+                )
+            case "active_queues":
+                return lambda worker: [{"name": name, "routing_key": name} for name in worker.queues]
+            case "stats":
+                return lambda worker: {"pool": {"max-concurrency": sum(worker.queues.values())}, "total": {}}
+            case _:
+                raise ArgumentError(
+                    f"Rowlock's workers don't answer Celery's command {command!r}; use ping, active, scheduled, "
+                    f"reserved, registered, active_queues, revoke or purge, or see `rowlock --help`"
+                )
+
+    def _workers(self) -> list[WorkerInfo]:
+        return [each for each in self._revocations().jobs.app.workers.list() if each.is_alive]
+
+    def _waiting(self, worker: WorkerInfo, phase: str) -> Iterator[dict[str, Any]]:
+        """Yield waiting tasks. They belong to no worker, so the first one that serves a queue reports them."""
+        workers = self._workers()
+        for queue in worker.queues:
+            if next((each.name for each in workers if queue in each.queues), None) == worker.name:
+                yield from self._tasks(worker, state=phase, queue=queue)
+
+    def _tasks(self, of: WorkerInfo, /, **filter: Any) -> Iterator[dict[str, Any]]:
+        revocations = self._revocations()
+        for record in islice(revocations.records(**filter), MAX_LISTED):
+            if stored := revocations.stored(record):
+                headers, is_running = stored.message["headers"], record.state == "running"
+                yield {
+                    "id": headers["id"],
+                    "name": headers.get("shadow", record.job),
+                    "type": record.job,
+                    "args": stored.args,
+                    "kwargs": stored.kwargs,
+                    "hostname": _name(of),
+                    "eta": record.run_at.isoformat(),
+                    "time_start": record.claimed_at.timestamp() if is_running and record.claimed_at else None,
+                    "acknowledged": is_running,
+                    "delivery_info": {
+                        "exchange": "",
+                        "routing_key": record.queue,
+                        "priority": stored.message["properties"].get("priority", 0),
+                        "redelivered": record.attempt > 1,
+                    },
+                    "worker_pid": None,
+                }
+
+
+def _name(worker: WorkerInfo) -> str:
+    return f"celery@{worker.name}"
+
+
+def _is_meant(worker: WorkerInfo, destinations: list[str] | None) -> bool:
+    """Return whether a worker is among the destinations. `celery@host` means all workers of that host."""
+    return not destinations or any(f"{_name(worker)}:".startswith(f"{each}:") for each in destinations)

@@ -1,0 +1,124 @@
+"""A message of Celery's task protocol 2, and the arguments of the job that stores it."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu import compression, serialization
+from kombu.message import Message
+from kombu.utils import json as kombu_json
+from kombu.utils.imports import symbol_by_name
+
+from rowlock.errors import EncodeError
+
+JSON = "application/json"
+PICKLE = "application/x-python-serialize"
+_ONLY_FOR_BROKERS = ("delivery_info", "delivery_mode", "delivery_tag", "body_encoding", "expiration")
+
+
+class Stored(NamedTuple):
+    """The arguments of a task's job. All are JSON values, so that operators can read and search them."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    message: dict[str, Any]
+    """The `headers` and the `properties`, and either the `canvas` or the whole encoded `body`."""
+
+    @classmethod
+    def parse(cls, payload: bytes) -> Stored:
+        """Return the arguments in a job's payload."""
+        return cls(**json.loads(payload))
+
+    def request(self, celery: Any, name: str, *, queue: str, hostname: str, redelivered: bool = False) -> Any:
+        """Return Celery's `Request` for the task `name`. Raises kombu's errors if the body can't be decoded."""
+        args, kwargs, stored = kombu_json.loads(json.dumps(self))  # this restores UUIDs, datetimes and the like
+        if encoded := stored.get("body"):
+            accept = set(serialization.prepare_accept_content(celery.conf.accept_content) or ()) - {PICKLE}
+            body = serialization.loads(base64.b64decode(encoded), *stored["content"], accept=accept)
+        else:
+            body = args, kwargs, stored.get("canvas", {})
+        redelivered = redelivered or stored.get("redelivered", False)
+        message = Message(
+            headers={**stored["headers"], "task": name},
+            properties=stored["properties"],
+            delivery_info={"exchange": "", "routing_key": queue, "redelivered": redelivered},
+        )
+        task = celery.tasks[name]
+        request_class: Any = symbol_by_name(task.Request)
+        request = request_class(message, app=celery, task=task, hostname=hostname, body=body, decoded=True)
+        request.request_dict.update(body[2] or {}, is_eager=False)
+        return request
+
+
+class TaskMessage(NamedTuple):
+    """A message as Celery publishes it."""
+
+    queue: str
+    headers: Mapping[str, Any]
+    properties: Mapping[str, Any]
+    body: bytes
+    content_type: str
+    content_encoding: str
+
+    @classmethod
+    def of(cls, queue: str, message: Mapping[str, Any]) -> TaskMessage:
+        """Return the task in a message of kombu's format. Raises EncodeError for pickle, and for other messages."""
+        headers, body = dict(message["headers"]), message["body"]
+        if not (isinstance(headers.get("task"), str) and headers.get("id")):
+            raise EncodeError("Rowlock stores only messages of Celery's task protocol 2; set task_protocol to 2")
+        if message["content-type"] == PICKLE:
+            raise EncodeError(
+                f"task {headers['task']!r}: Rowlock doesn't store pickles, because they can run any code in a worker; "
+                f'use the serializer "json", and pass ids instead of objects'
+            )
+        if method := headers.pop("compression", None):
+            body = compression.decompress(body, method)
+        properties = {name: value for name, value in message["properties"].items() if name not in _ONLY_FOR_BROKERS}
+        body = body.encode() if isinstance(body, str) else body
+        return cls(queue, headers, properties, body, message["content-type"], message["content-encoding"])
+
+    @property
+    def task(self) -> str:
+        """The task's name."""
+        return self.headers["task"]
+
+    @property
+    def id(self) -> str:
+        """The task's id. Its retries have the same one."""
+        return str(self.headers["id"])
+
+    def due_at(self, celery: Any) -> datetime | None:
+        """Return when a worker should take the message, or None for now. Celery revokes a task when it expires."""
+        eta, expires = (maybe_iso8601(self.headers.get(name)) for name in ("eta", "expires"))
+        if eta is None:
+            return None
+        return min(maybe_make_aware(time, celery.timezone) for time in (eta, expires) if time is not None)
+
+    def arguments(self) -> tuple[list[Any], dict[str, Any]]:
+        """Return the decoded arguments."""
+        body: Any = serialization.loads(self.body, self.content_type, self.content_encoding)
+        return body[0], body[1]
+
+    def readable(self) -> Stored:
+        """Return the job's arguments, with the task's arguments as JSON values where possible."""
+        if self.content_type != JSON:
+            return self.encoded()
+        args, kwargs, canvas = json.loads(self.body)
+        return Stored(args, kwargs, {**self._envelope(), "canvas": _given(canvas or {})})
+
+    def encoded(self) -> Stored:
+        """Return the job's arguments with the body as it is, for other serializers and for values such as NaN."""
+        content = [self.content_type, self.content_encoding]
+        return Stored([], {}, {**self._envelope(), "body": base64.b64encode(self.body).decode(), "content": content})
+
+    def _envelope(self) -> dict[str, Any]:
+        return json.loads(kombu_json.dumps({"headers": _given(self.headers), "properties": _given(self.properties)}))
+
+
+def _given(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}

@@ -1,0 +1,66 @@
+"""Adjusts Celery's result backend. Results stay where the application keeps them today."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from celery.backends.base import Backend
+
+from rowlock.celery.publisher import Publisher
+from rowlock.errors import TransactionMisuse
+
+
+def install(celery: Any, publisher: Callable[[], Publisher]) -> None:
+    """Adjust the backends that `celery` creates from now on, one for each thread."""
+    create = celery._get_backend  # noqa: SLF001
+
+    def get_backend() -> Any:
+        backend = create()
+        for name in ("wait_for_pending", "iter_native"):
+            setattr(backend, name, partial(_wait, getattr(backend, name), publisher))
+        if any(cls.__module__.startswith("django_celery_results.") for cls in type(backend).__mro__):
+            _poll_chords(backend)
+        return backend
+
+    celery._get_backend = get_backend  # noqa: SLF001
+
+
+def _wait(wait: Callable[..., Any], publisher: Callable[[], Publisher], result: Any, *args: Any, **kwargs: Any) -> Any:
+    for task in _tasks_of(result):
+        if publisher().uncommitted(task.id) and not task.ready():
+            raise TransactionMisuse(
+                f"task {task.id} was enqueued in a transaction that hasn't committed, so no worker can run it, and "
+                f"this wait would never end; commit first, or send the task with apply_async(detached=True)"
+            )
+    return wait(result, *args, **kwargs)
+
+
+def _tasks_of(result: Any) -> Iterator[Any]:
+    """Yield the results that this one depends on. The members of a group are sent together, so its last one will do."""
+    while result is not None:
+        if (members := getattr(result, "results", None)) is None:
+            yield result
+        elif members:
+            yield from _tasks_of(members[-1])
+        result = getattr(result, "parent", None)
+
+
+def _poll_chords(backend: Any) -> None:
+    """Let django-celery-results finish chords by polling, as Celery's own database backend does.
+
+    Its counter drops twice for a task that runs again after a crash, and the chord then never finishes. Chords that
+    began with a counter, before the move to Rowlock, keep it.
+    """
+    from django_celery_results.models import ChordCounter
+
+    counter: Any = ChordCounter
+    count = backend.on_chord_part_return
+
+    def on_chord_part_return(request: Any, *args: Any, **kwargs: Any) -> None:
+        if counter.objects.filter(group_id=request.group).exists():
+            count(request, *args, **kwargs)
+
+    backend.apply_chord = partial(Backend.apply_chord, backend)
+    backend.on_chord_part_return = on_chord_part_return

@@ -1,0 +1,164 @@
+"""Revokes tasks: it cancels their jobs, and remembers the ids whose messages may still come."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from functools import wraps
+from typing import Any
+
+from celery import signals, states
+from celery.backends.base import DisabledBackend
+from kombu.utils.functional import maybe_list
+
+from rowlock import Job, JobRecord, Snooze, State
+from rowlock.celery.message import Stored
+from rowlock.celery.publisher import Publisher
+from rowlock.celery.task_jobs import TaskJobs
+from rowlock.celery.worker_view import hostname
+from rowlock.errors import InvalidState, NotFound
+
+REMEMBER = "rowlock.celery.remember_revoked"
+ANNOUNCE = "rowlock.celery.announce_revoked"
+REMEMBER_S = float(os.environ.get("CELERY_WORKER_REVOKE_EXPIRES", "10800"))
+"""How long a revocation counts for messages that are sent later. The variable and the default are Celery's."""
+
+
+def remember_revoked() -> None:
+    """Do nothing. While this job waits, the task that its key names is revoked."""
+
+
+def announce_revoked(job: int) -> object:
+    """Tell the result backend and the receivers of `task_revoked` that a job was cancelled."""
+
+
+class Revocations:
+    """The revocations of one application."""
+
+    def __init__(self, jobs: TaskJobs, publisher: Publisher) -> None:
+        self.jobs = jobs
+        self._publisher = publisher
+        self._lock = threading.Lock()
+
+    def declare(self) -> tuple[Job[Any, Any], Job[Any, Any]]:
+        """Return the jobs `REMEMBER` and `ANNOUNCE`, and declare them on first use."""
+
+        @wraps(announce_revoked)
+        def announce(job: int) -> object:
+            return self._announce(job)
+
+        app, queue = self.jobs.app, self.jobs.celery.conf.task_default_queue
+        with self._lock:
+            if REMEMBER not in app.declared_jobs:
+                app.job(remember_revoked, name=REMEMBER, queue=queue, max_attempts=5, timeout=60)
+                app.job(announce, name=ANNOUNCE, queue=queue, priority=0, max_attempts=5, timeout=60)
+        return app.declared_jobs[REMEMBER], app.declared_jobs[ANNOUNCE]
+
+    def revoke(self, task_ids: Iterable[object], *, terminate: bool) -> None:
+        """Cancel the waiting jobs of these tasks, and with `terminate` their running ones."""
+        for task_id in map(str, task_ids):
+            if self._cancel_uncommitted(task_id) or self._cancel(task_id, State.PENDING):
+                continue
+            # The task may still be sent, as a retry or as a later part of a chain.
+            self._remember(task_id)
+            self._mark_unless_started(task_id)
+            self._cancel(task_id, State.PENDING)
+            if terminate:
+                self._cancel(task_id, State.RUNNING)
+
+    def revoke_stamps(self, stamps: Mapping[str, Any], *, terminate: bool) -> None:
+        """Revoke the tasks with any of these stamped headers. A worker drops a waiting one when it is due."""
+        keys = set(_stamp_keys(stamps))
+        for key in keys:
+            self._remember(key)
+        for record in self.records(state=State.RUNNING) if terminate else ():
+            if (stored := self.stored(record)) and keys & set(_stamp_keys(stored.message["headers"].get("stamps", {}))):
+                self._cancel_job(record, str(stored.message["headers"]["id"]))
+
+    def is_revoked(self, request: Any) -> bool:
+        """Return whether a task was revoked before it was sent, or by a stamp. Most tasks need no query for that."""
+        keys = list(_stamp_keys(request.stamps))
+        if request.parent_id or request.request_dict.get("retries"):
+            keys.append(str(request.id))
+        return any(self.jobs.app.jobs.list(job=REMEMBER, key=key, state=State.PENDING, limit=1).items for key in keys)
+
+    def announce(self, request: Any, *, terminated: bool = False, expired: bool = False) -> None:
+        """Store the state REVOKED, and send the signal."""
+        context = request._context  # noqa: SLF001
+        reason = "terminated" if terminated else "expired" if expired else "revoked"
+        request.task.backend.mark_as_revoked(request.id, reason, request=context, store_result=request.store_errors)
+        signals.task_revoked.send(request.task, request=context, terminated=terminated, signum=None, expired=expired)
+
+    def records(self, **filter: Any) -> Iterator[JobRecord]:
+        """Yield the jobs that match a filter, newest first."""
+        after = None
+        while True:
+            page = self.jobs.app.jobs.list(limit=1_000, after=after, **filter)
+            yield from page.items
+            if (after := page.next) is None:
+                return
+
+    def stored(self, record: JobRecord) -> Stored | None:
+        """Return a job's arguments. None if it isn't a Celery task, or has been deleted meanwhile."""
+        try:
+            return Stored.parse(self.jobs.app.jobs.payload(record.id))
+        except (NotFound, TypeError, ValueError):
+            return None
+
+    def _remember(self, key: str) -> None:
+        self.declare()[0].using(detached=self._publisher.is_detached(), key=key, delay=REMEMBER_S).enqueue()
+
+    def _connection(self) -> Any:
+        """Return the connection that an enqueue would join. Django's is joined without being named."""
+        return self.jobs.app._joined(self.declare()[1], None, False)
+
+    def _cancel_uncommitted(self, task_id: str) -> bool:
+        if (job := self._publisher.uncommitted(task_id)) is None:
+            return False
+        try:
+            self.jobs.app.jobs.cancel(job.id, connection=self._connection(), database=job.database, by="celery")
+        except NotFound:  # it was rolled back
+            return False
+        except InvalidState:
+            return True
+        self.declare()[1].enqueue(job.id)
+        return True
+
+    def _cancel(self, task_id: str, state: State) -> bool:
+        found = self.records(state=state, search=task_id[:200], search_payloads=False)
+        cancelled = [
+            self._cancel_job(each, task_id) for each in found if (each.key or "").rpartition(":")[0] == task_id
+        ]
+        return any(cancelled)
+
+    def _cancel_job(self, record: JobRecord, task_id: str) -> bool:
+        # With the state in the filter, a job that has started meanwhile isn't stopped.
+        if not self.jobs.app.jobs.cancel(
+            ids=[record.id], state=record.state, connection=self._connection(), by="celery"
+        ).count:
+            return False
+        if record.state is State.PENDING:  # at once, because all slots may be busy
+            self._mark_unless_started(task_id)
+        self.declare()[1].using(detached=self._publisher.is_detached(), queue=record.queue).enqueue(record.id)
+        return True
+
+    def _mark_unless_started(self, task_id: str) -> None:
+        backend = self.jobs.celery.backend
+        if not isinstance(backend, DisabledBackend) and backend.get_state(task_id) in (states.PENDING, states.RETRY):
+            backend.mark_as_revoked(task_id, "revoked")
+
+    def _announce(self, id: int) -> object:
+        record = self.jobs.app.jobs.get(id)
+        if record.state is State.RUNNING:
+            return Snooze(1)
+        if record.state is State.CANCELLED and record.job in self.jobs.celery.tasks and (stored := self.stored(record)):
+            request = stored.request(self.jobs.celery, record.job, queue=record.queue, hostname=hostname())
+            self.announce(request, terminated=record.attempt > 0)
+        return None
+
+
+def _stamp_keys(stamps: Mapping[str, Any]) -> Iterator[str]:
+    for name, values in stamps.items():
+        for value in maybe_list(values) or ():
+            yield f"{name}={value}"[:250]

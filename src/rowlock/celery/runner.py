@@ -1,0 +1,181 @@
+"""Runs a Celery task as the handler of its job."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, nullcontext
+from datetime import UTC, datetime
+from functools import wraps
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import signals, states
+from celery.app import trace
+from celery.backends.base import DisabledBackend
+from celery.exceptions import Ignore as IgnoreTask
+from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerLostError
+
+from rowlock import Context, Dead, Drop, Outcome
+from rowlock.celery.message import Stored
+from rowlock.celery.publisher import Publisher
+from rowlock.celery.revocations import Revocations
+from rowlock.celery.task_jobs import TaskJob, TaskJobs
+from rowlock.celery.worker_view import WorkerView, hostname
+from rowlock.worker.process_name import is_handler_process
+
+
+class Runner:
+    """Calls Celery's tracer, which runs the task with its hooks, signals, callbacks and result backend."""
+
+    def __init__(self, jobs: TaskJobs, publisher: Publisher, revocations: Revocations) -> None:
+        self._jobs = jobs
+        self._celery = jobs.celery
+        self._publisher = publisher
+        self._revocations = revocations
+        self._hostname = hostname()
+        self._tracers: dict[str, Callable[..., Any]] = {}
+        self._lock = threading.Lock()
+
+    def run(self, ctx: Context, stored: Stored) -> Outcome | None:
+        """Run the task, and return the job's outcome. Raises the exception of a task that has failed for good."""
+        self._celery.set_current()
+        own = self._jobs[ctx.job]
+        request = stored.request(
+            self._celery, ctx.job, queue=ctx.queue, hostname=self._hostname, redelivered=ctx.attempt > 1
+        )
+        with self._publisher.sending_as(ctx, str(request.id)):
+            if self._publisher.lacks_options(own, stored, request):
+                self._publisher.send_again(own, stored, request)
+                return Drop()
+            if ctx.attempt > 1 and (outcome := self._after_lost_attempt(ctx, own, request)):
+                return outcome
+            expired = request.expires is not None and request.expires <= datetime.now(UTC)
+            if expired or self._revocations.is_revoked(request):
+                self._revocations.announce(request, expired=expired)
+                return Drop()
+            if signals.task_received.receivers:
+                signals.task_received.send(
+                    WorkerView(self._celery, self._jobs.app.settings.job.workers), request=request
+                )
+            return self._trace(own, stored, request)
+
+    def _trace(self, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
+        soft_limit = request.time_limits[1] or own.task.soft_time_limit or self._celery.conf.task_soft_time_limit
+        try:
+            with _soft_limit(soft_limit) if soft_limit and is_handler_process() else nullcontext():
+                ended = self._tracer(own)(request.id, request.args, request.kwargs, request.request_dict)
+        except Reject as rejection:  # from a hook
+            return self._rejected(own, stored, request, rejection)
+        if ended.info is None:
+            return None
+        error = ended.info.retval
+        if ended.info.state == states.REJECTED:
+            return self._rejected(own, stored, request, error)
+        if ended.info.state != states.FAILURE:
+            return Drop()  # it was ignored or replaced, or its retry is a job of its own
+        # An exception would roll back the error callbacks of a transactional task, and an outcome would take effect.
+        if own.job.transactional or isinstance(error, Outcome):
+            return Dead(f"the task raised {type(error).__name__}")
+        raise error
+
+    def _rejected(self, own: TaskJob, stored: Stored, request: Any, rejection: Any) -> Outcome:
+        if rejection.requeue and own.task.acks_late:
+            self._publisher.send_again(own, stored, request, requeued=True)
+            return Drop()
+        request.on_failure(_info(rejection), return_ok=True)
+        return Dead("the task raised Reject")
+
+    def _after_lost_attempt(self, ctx: Context, own: TaskJob, request: Any) -> Outcome | None:
+        """Tell Celery about a crash or a timeout, which the task couldn't report. Return None if it may start again."""
+        task, earlier = own.task, self._jobs.app.jobs.attempts(ctx.id, limit=ctx.attempt - 1)
+        if any(attempt.outcome == "timed_out" for attempt in earlier):
+            limit = request.time_limits[0] or own.job.timeout.total_seconds()
+            if ctx.attempt > own.max_starts or getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout):
+                request.on_timeout(soft=False, timeout=limit)
+                return Dead(f"the task exceeded its time limit of {limit:g} s")
+        if ctx.attempt <= own.max_starts:
+            return None
+        has_result = not (own.job.transactional or isinstance(task.backend, DisabledBackend))
+        if has_result and task.backend.get_state(request.id) == states.SUCCESS:
+            return Drop()  # the crash came after the task's end
+        error = WorkerLostError("the worker stopped or lost its lease while the task ran")
+        if task.acks_late:  # `on_failure` might leave it to a broker to deliver the task again
+            context = request._context  # noqa: SLF001
+            task.backend.mark_as_failure(request.id, error, request=context, store_result=request.store_errors)
+        else:
+            request.on_failure(_info(error))
+        again = f"it has started {own.max_starts} times" if own.max_starts > 1 else "it doesn't have acks_late"
+        return Dead(f"{error}; it doesn't start again by itself, because {again}")
+
+    def _tracer(self, own: TaskJob) -> Callable[..., Any]:
+        task = own.task
+        with self._lock:
+            if task.name not in self._tracers:
+                if own.job.transactional:
+                    task.run = self._in_savepoint(task, task.run)
+                # Through the module, because Sentry replaces this function.
+                self._tracers[task.name] = trace.build_tracer(
+                    task.name, task, hostname=self._hostname, app=self._celery
+                )
+            return self._tracers[task.name]
+
+    def _in_savepoint(self, task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+        """Undo only the task's own work if it fails. Its retry and error callbacks then commit with the settlement."""
+
+        @wraps(run)
+        def run_in_savepoint(*args: Any, **kwargs: Any) -> Any:
+            sender = self._publisher.sender
+            if sender is None or sender.ctx.job != task.name or sender.held is not None:  # a direct call
+                return run(*args, **kwargs)
+            held = sender.held = []
+            try:
+                with self._savepoint(sender.ctx):
+                    try:
+                        return run(*args, **kwargs)
+                    except IgnoreTask as raised:  # no failure, and `replace` raises it after it has sent a task
+                        ignored = raised
+                raise ignored
+            finally:
+                sender.held = None
+                for retry in held:
+                    self._publisher.publish(retry)
+
+        return run_in_savepoint
+
+    def _savepoint(self, ctx: Context) -> Any:
+        if not self._publisher.is_django:
+            return ctx.session().begin_nested()
+        from django.db import transaction
+
+        from rowlock.django.config import get_config
+
+        return transaction.atomic(using=get_config().database_alias())
+
+
+@contextmanager
+def _soft_limit(seconds: float) -> Generator[None]:
+    """Raise `SoftTimeLimitExceeded` in the block after this time. As in Celery, the signal is SIGUSR1."""
+    running = True
+
+    def interrupt(*_: object) -> None:
+        if running:
+            raise SoftTimeLimitExceeded
+
+    signal.signal(signal.SIGUSR1, interrupt)
+    timer = threading.Timer(seconds, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        running = False
+        timer.cancel()
+
+
+def _info(error: Exception) -> Any:
+    try:
+        raise error
+    except type(error):
+        return ExceptionInfo()

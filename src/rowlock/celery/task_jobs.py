@@ -1,0 +1,210 @@
+"""Declares a job for each Celery task, with the options that make it behave like the task."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import wraps
+from types import FunctionType
+from typing import Any
+
+from celery.utils.time import rate
+
+from rowlock import App, Context, Job
+from rowlock.celery.message import Stored
+from rowlock.errors import DeclarationError, EnqueueValueError
+from rowlock.model.job_options import job_name
+from rowlock.model.payload.parameters import Parameters
+from rowlock.model.signature import read_parameters
+from rowlock.model.source_location import Site, site_of_function
+
+DAY_S = 86_400
+LEASE_S = 60
+MAX_STARTS = 10
+"""How often a task with `acks_late` starts at most. It ends a task that kills its worker each time."""
+SPARE_ATTEMPTS = 2
+"""After a crash or a timeout, one more attempt tells Celery that the task has failed. That attempt can crash, too."""
+DEDUPE_FOR = "1h"
+"""How long a task that runs again after a crash finds the messages that it has sent before."""
+DEFAULT_PRIORITY = 100
+_OPTIONS: Mapping[str, type] = {"lock": str, "limit": str, "transactional": bool, "detached": bool, "max_attempts": int}
+_REPEATABLE = ("celery.chord_unlock", "celery.accumulate")
+"""Celery's own tasks that run none of the user's code. If a crash ended one, its chord would never finish."""
+
+
+def task_arguments(ctx: Context, args: list[Any], kwargs: dict[str, Any], message: dict[str, Any]) -> object:
+    """Run a Celery task. This is the signature of all their jobs."""
+
+
+@dataclass(frozen=True)
+class TaskJob:
+    """A Celery task and its job. `task` is None if this program knows only its name, from `send_task`."""
+
+    job: Job[Any, Any]
+    task: Any
+    options: Mapping[str, Any]
+    """The task's attribute `rowlock`."""
+    max_starts: int
+
+    def lock(self, args: list[Any], kwargs: dict[str, Any]) -> str:
+        """Return the name of the task's lock for these arguments. Raises EnqueueValueError."""
+        try:
+            call = inspect.signature(self.task.run).bind(*args, **kwargs)
+            call.apply_defaults()
+            return self.options["lock"].format_map(call.arguments)
+        except (TypeError, ValueError, LookupError, AttributeError) as error:
+            raise EnqueueValueError(
+                f"task {self.job.name!r}: its lock {self.options['lock']!r} can't be filled from the arguments "
+                f"({error!r}); name the task's parameters in it"
+            ) from error
+
+
+class TaskJobs:
+    """The jobs of a Celery application. Each is declared on first use, and all of them before a worker starts."""
+
+    def __init__(self, celery: Any, app: App, run: Callable[[Context, Stored], object]) -> None:
+        self.celery = celery
+        self.app = app
+        self._run = run
+        self._lock = threading.RLock()
+        self._jobs: dict[str, TaskJob] = {}
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._jobs
+
+    def __getitem__(self, name: str) -> TaskJob:
+        self.apply_defaults()
+        if name not in self._jobs:
+            task = self.celery.tasks.get(name)  # outside of the lock, because Celery takes its own to finalize
+            with self._lock:
+                if name not in self._jobs:
+                    self._jobs[name] = self._declare_name(name) if task is None else self._declare(task)
+        return self._jobs[name]
+
+    @property
+    def uses_processes(self) -> bool:
+        """Whether tasks run in handler processes, as with Celery's default pool."""
+        return pool_name(self.celery) in ("prefork", "processes")
+
+    def apply_defaults(self) -> None:
+        """Give the application Celery's concurrency and room for long tasks, unless its settings say otherwise."""
+        slots = 1 if pool_name(self.celery) == "solo" else self.celery.conf.worker_concurrency
+        self.app._default_settings(timeout_max_ms=DAY_S * 1000, workers=slots and min(int(slots), 256))  # noqa: SLF001
+
+    def declare_all(self) -> None:
+        """Declare the jobs of all registered tasks, and the queues that the configuration names."""
+        for name in list(self.celery.tasks):
+            if self[name].task is None:
+                raise DeclarationError(
+                    f"task {name!r} was sent before its module was imported, so this process can't run it; import "
+                    f"the module first"
+                )
+        entries = (self.celery.conf.beat_schedule or {}).values()
+        scheduled = [entry.get("options", {}).get("queue") for entry in entries]
+        for queue in {*self.celery.amqp.queues, *(name for name in scheduled if isinstance(name, str))}:
+            if queue not in self.app.declared_queues:
+                self.app.queue(queue)
+
+    def timeout_s(self, task: Any, of_call: float | None = None) -> float:
+        """Return the timeout of a task's job. On a thread, a limit counts only if the task is transactional."""
+        longest = self.app.settings.job.timeout_max_ms / 1000
+        if task is not None and not self.uses_processes and not _options_of(task).get("transactional"):
+            return longest
+        limit = of_call or getattr(task, "time_limit", None) or (task and self.celery.conf.task_time_limit)
+        return min(float(limit or longest), longest)
+
+    def priority(self, given: int | None) -> int:
+        """Return the job's priority. On RabbitMQ a larger number runs first, and on Redis a smaller one."""
+        if not given:
+            return DEFAULT_PRIORITY
+        queues = self.celery.amqp.queues.values()
+        if any("x-max-priority" in (queue.queue_arguments or ()) or queue.max_priority for queue in queues):
+            return max(DEFAULT_PRIORITY - int(given), 0)
+        return DEFAULT_PRIORITY + int(given)
+
+    def _declare_name(self, name: str) -> TaskJob:
+        options = {"max_attempts": MAX_STARTS + SPARE_ATTEMPTS, "timeout": self.timeout_s(None)}
+        job = self._add_job(name, None, site_of_function(task_arguments), **options)
+        return TaskJob(job, None, {}, MAX_STARTS)
+
+    def _declare(self, task: Any) -> TaskJob:
+        @wraps(task_arguments)
+        def handler(ctx: Context, args: list[Any], kwargs: dict[str, Any], message: dict[str, Any]) -> object:
+            return self._run(ctx, Stored(args, kwargs, message))
+
+        options = _options_of(task)
+        transactional = options.get("transactional", False)
+        repeats = task.acks_late or task.name in _REPEATABLE
+        max_starts = options.get("max_attempts", MAX_STARTS if repeats else 1)
+        job = self._add_job(
+            task.name,
+            handler,
+            _site_of(task),
+            queue=self._queue(task),
+            max_attempts=max_starts + SPARE_ATTEMPTS,
+            timeout=self.timeout_s(task),
+            retry_on=(),  # a retry is a new message, as in Celery
+            backoff=0.1,
+            count_interruptions=max_starts == 1,
+            lease=None if transactional or self.app.settings.given("job.lease_ms") else LEASE_S,
+            transactional=transactional,
+            executor="process" if self.uses_processes and not transactional else "thread",
+            limit=self._limit(task, options.get("limit")),
+        )
+        return TaskJob(job, task, options, max_starts)
+
+    def _add_job(self, name: str, handler: Callable[..., Any] | None, site: Site, **options: Any) -> Job[Any, Any]:
+        """Declare a job as `app.job` does. But messages name the task's place, and `strict` asks for no types."""
+        where = f"task {name!r} ({site})"
+        parameters = Parameters(read_parameters(task_arguments, job=where, names={}), where=where, names={})
+        options["dedupe_for"] = DEDUPE_FOR
+        name = job_name(name, what=f"{where}: name")
+        return self.app._group._add_job(where, name, parameters, options, {}, handler, site, can_be_typed=False)  # noqa: SLF001
+
+    def _queue(self, task: Any) -> str:
+        given = {"queue": task.queue} if getattr(task, "queue", None) else {}
+        with suppress(Exception):  # a router function may need a call's arguments
+            return self.celery.amqp.router.route(given, task.name, (), {}, task)["queue"].name
+        return self.celery.conf.task_default_queue
+
+    def _limit(self, task: Any, own: str | None) -> str | None:
+        """Declare a task's `rate_limit`. Celery spreads the starts evenly, so the window is as short as possible."""
+        per_second = 0 if self.celery.conf.worker_disable_rate_limits else rate(task.rate_limit)
+        if not per_second:
+            return own
+        if own is not None:
+            raise DeclarationError(f"task {task.name!r} has a rate_limit and a limit; give {own!r} the rate instead")
+        starts = math.ceil(per_second)
+        self.app.limit(task.name, rate=starts, every=starts / per_second)
+        return task.name
+
+
+def pool_name(celery: Any) -> str:
+    """Return the setting `worker_pool` as a short name, such as "prefork"."""
+    pool = celery.conf.worker_pool
+    name = pool if isinstance(pool, str) else pool.__module__
+    name = name.partition(":")[0].removeprefix("celery.concurrency.")
+    return "threads" if name == "thread" else name
+
+
+def _site_of(task: Any) -> Site:
+    function = inspect.unwrap(getattr(task, "_orig_run", task.run))  # `autoretry_for` replaces `run`
+    function = getattr(function, "__func__", function)
+    return site_of_function(function if isinstance(function, FunctionType) else task_arguments)
+
+
+def _options_of(task: Any) -> Mapping[str, Any]:
+    options: Any = getattr(task, "rowlock", {})
+    if not isinstance(options, Mapping):
+        raise DeclarationError(f'task {task.name!r}: rowlock is {options!r}; give a dict, such as {{"lock": "report"}}')
+    for name, value in options.items():
+        if name not in _OPTIONS:
+            raise DeclarationError(f"task {task.name!r}: rowlock has {name!r}; the options are {', '.join(_OPTIONS)}")
+        if type(value) is not _OPTIONS[name] or (name == "max_attempts" and not 1 <= value <= 100 - SPARE_ATTEMPTS):
+            expected = "a number from 1 to 98" if name == "max_attempts" else f"a {_OPTIONS[name].__name__}"
+            raise DeclarationError(f"task {task.name!r}: rowlock[{name!r}] is {value!r}; give {expected}")
+    return options

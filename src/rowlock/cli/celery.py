@@ -1,0 +1,56 @@
+"""`rowlock celery move`."""
+
+from __future__ import annotations
+
+import importlib.util
+from contextlib import closing
+from itertools import count
+from typing import Annotated
+
+import typer
+
+from rowlock.cli import output
+from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.lookup import application
+from rowlock.cli.options import Application
+
+REPORT_EVERY = 500
+
+
+@exit_on_error
+def move(
+    url: Annotated[str, typer.Argument(help="The old broker: redis://… or amqp://….", show_default=False)],
+    app: Application = None,
+    queue: Annotated[
+        list[str] | None,
+        typer.Option(help="A further queue, which Celery's configuration doesn't name. Repeat it for several."),
+    ] = None,
+) -> None:
+    """Move the tasks that wait in Redis or RabbitMQ into Rowlock's tables.
+
+    Stop Celery's workers first. If the command is killed, run it again: it loses nothing, and skips a message whose job
+    exists. A message that can't be read stays in the broker, and the exit code is then 1.
+
+    \b
+    Example:
+      rowlock celery move redis://localhost:6379/0 shop:app
+    """
+    if importlib.util.find_spec("celery") is None:
+        raise CommandError("Celery isn't installed; pip install 'rowlock[celery]'")
+    from rowlock.celery import move as mover
+
+    seen = count(1)
+
+    def report(result: str, why: str) -> None:
+        if result == "left":
+            output.note(f"a message stays in the broker: {why}")
+        if (number := next(seen)) % REPORT_EVERY == 0:
+            output.note(f"{number:,} messages so far")
+
+    with closing(application(app)) as loaded_app:
+        counts = mover.move(loaded_app, url, queue or (), report)
+    output.line(
+        f"{counts['moved']:,} moved, {counts['skipped']:,} skipped because their jobs exist, {counts['left']:,} left"
+    )
+    if counts["left"]:
+        raise typer.Exit(1)

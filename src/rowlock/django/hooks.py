@@ -1,0 +1,32 @@
+"""Configure the project's application from code that runs before Django's settings are loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from rowlock.app import App
+
+_hooks: list[Callable[[App], object]] = []
+_created: list[App] = []
+
+
+def configure(hook: Callable[[App], object]) -> None:
+    """Call `hook(app)` once with the project's application: when that is created, or now if it exists.
+
+    Use it where `rowlock.django.app` comes too early, such as in a module that the settings' package imports.
+
+    Args:
+        hook: A function that takes the `App`. Its exceptions propagate.
+    """
+    _hooks.append(hook)
+    for app in _created:
+        hook(app)
+
+
+def run_hooks(app: App) -> None:
+    """Pass the new application to the hooks."""
+    for hook in _hooks:
+        hook(app)
+    _created[:] = [app]

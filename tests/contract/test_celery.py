@@ -1,0 +1,437 @@
+"""Celery's tasks on Rowlock. Handler processes, time limits and crashes are in tests/kill/test_celery.py."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from uuid import uuid4
+
+import pytest
+import sqlalchemy as sa
+from celery import Celery, Task, chain, chord, group, signals
+from celery.exceptions import Reject, TaskRevokedError
+from kombu import Exchange, Queue, serialization
+from kombu.common import Broadcast
+from kombu.utils import json as kombu_json
+from sqlalchemy.orm import Session
+
+from rowlock import App, Context, current_context
+from rowlock.celery import attach, checks
+from rowlock.errors import ArgumentError, DeclarationError, EncodeError, EnqueueValueError, TransactionMisuse
+from rowlock.testing import TestApp
+from support.celery_shop import Shop, shop  # noqa: F401
+from support.waiting import BOUND, wait_until
+
+# ruff: noqa: F811
+on_sqlite = pytest.mark.databases("sqlite", reason="Y1: the adapter has no SQL of its own")
+
+
+def get(result, **options):
+    return result.get(timeout=BOUND, interval=0.01, **options)
+
+
+@pytest.fixture
+def receive(request):
+    """`receive(signal)` returns a list that collects the signal's arguments."""
+
+    def connect(signal):
+        def receiver(**arguments):
+            seen.append(arguments)
+
+        seen = []
+        signal.connect(receiver, weak=False)
+        request.addfinalizer(lambda: signal.disconnect(receiver))
+        return seen
+
+    return connect
+
+
+def test_delay_joins_the_callers_transaction(shop: Shop, engine):
+    # contract: Y1
+    ran = []
+
+    @shop.task()
+    def note(text):
+        ran.append(text)
+
+    with Session(engine) as session, shop.app.bind(session):
+        note.delay("rolled back")
+        session.rollback()
+        result = note.delay("committed")
+        session.commit()
+    with shop.app.worker_thread():
+        get(result)
+    assert ran == ["committed"]
+    [job] = shop.jobs(search=result.id, search_payloads=False)
+    assert (job.job, job.queue, job.state) == ("note", "celery", "succeeded")
+    assert json.loads(shop.app.jobs.payload(job.id))["args"] == ["committed"]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Y1: SQLite has one writer")
+def test_a_detached_task_survives_the_rollback(shop: Shop, engine):
+    # contract: Y1
+    alert = shop.task(rowlock={"detached": True})(get)
+    with Session(engine) as session, shop.app.bind(session):
+        alert.delay(1)
+        shop.celery.send_task("other", detached=True)
+        shop.celery.send_task("joined")
+    assert [job.job for job in shop.jobs()] == ["get", "other"]
+
+
+def test_waiting_for_an_uncommitted_task_raises(shop: Shop, engine):
+    # contract: Y1
+    @shop.task()
+    def double(n):
+        return 2 * n
+
+    with shop.app.worker_thread(), Session(engine) as session, shop.app.bind(session):
+        results = [double.delay(1), chain(double.s(1), double.s()).delay(), group(double.s(1)).delay()]
+        for result in results:
+            with pytest.raises(TransactionMisuse, match="hasn't committed"):
+                result.get(timeout=1)
+        revoked = double.delay(5)
+        revoked.revoke()
+        session.commit()
+        with pytest.raises(TaskRevokedError):
+            get(revoked)
+        assert [get(result) for result in results] == [2, 4, [2]]
+
+
+@on_sqlite
+@pytest.mark.parametrize("options", [{}, {"compression": "zlib"}, {"serializer": "own"}], ids=str)
+def test_arguments_arrive_as_under_celery(shop: Shop, options):
+    # contract: Y2
+    serialization.register("own", kombu_json.dumps, kombu_json.loads, "application/x-own")
+    shop.celery.conf.accept_content = ["json", "own"]
+    seen = []
+
+    @shop.task()
+    def take(*args, **kwargs):
+        seen.append((args, list(kwargs.items())))
+
+    typed = (uuid4(), Decimal("1.10"), datetime.now(UTC), b"\xff")
+    values = [*typed, {"z": 1, "a": 1.0}, 2**70, math.inf, "nul\0", None]
+    with shop.app.worker_thread():
+        for value in values:
+            get(take.apply_async((value,), {"z": 1, "a": 2}, **options))
+    assert repr(seen) == repr([((value,), [("z", 1), ("a", 2)]) for value in values])
+
+
+@on_sqlite
+def test_base_classes_retries_callbacks_and_signals(shop: Shop, receive):
+    # contract: Y2
+    calls, failures = [], receive(signals.task_failure)
+
+    class Base(Task):
+        def __call__(self, *args, **kwargs):
+            return super().__call__(*args, **kwargs)
+
+        def on_failure(self, error, *_):
+            calls.append(f"on_failure {error}")
+
+    @shop.task(base=Base, bind=True, max_retries=2)
+    def flaky(self):
+        calls.append((self.request.retries, self.request.tenant))
+        raise self.retry(exc=KeyError(7), countdown=0, headers={"tenant": "b"})
+
+    @shop.task()
+    def errback(task_id):
+        calls.append(task_id)
+
+    with shop.app.worker_thread():
+        result = flaky.apply_async(link_error=errback.s(), headers={"tenant": "a"})
+        wait_until(lambda: result.id in calls)
+        shop.idle()
+    assert [call for call in calls if call != result.id] == [(0, "a"), (1, "b"), (2, "b"), "on_failure 7"]
+    assert (result.state, len(failures)) == ("FAILURE", 1)
+    ends = [(job.state, job.error_class) for job in shop.jobs(job="flaky")]
+    assert ends == [("succeeded", None), ("succeeded", None), ("dead", "KeyError")]
+
+
+@on_sqlite
+def test_a_dead_task_can_be_replayed_and_its_chain_goes_on(shop: Shop):
+    # contract: Y2
+    errors = [ValueError()]
+
+    @shop.task()
+    def step(n):
+        if errors:
+            raise errors.pop()
+        return n + 1
+
+    with shop.app.worker_thread():
+        result = chain(step.s(0), step.s()).delay()
+        shop.idle()
+        assert shop.app.jobs.replay(state="dead").count == 1
+        shop.idle()
+    assert shop.celery.AsyncResult(result.id).result == 2
+
+
+def test_a_chord_with_the_database_backend(shop: Shop, tmp_path):
+    # contract: Y2
+    shop.celery.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
+
+    @shop.task(bind=True)
+    def double(self, n):
+        return self.replace(total.s([n, n])) if n == 2 else 2 * n
+
+    @shop.task()
+    def total(numbers):
+        return sum(numbers)
+
+    assert shop.celery.AsyncResult("creates the tables").state == "PENDING"
+    with shop.app.worker_thread():
+        assert get(chord([double.s(n) for n in range(4)], total.s()).apply_async(countdown=0.01)) == 12
+
+
+@on_sqlite
+def test_two_messages_with_one_id_both_run(shop: Shop):
+    # contract: Y2
+    ran = []
+
+    @shop.task(bind=True)
+    def again(self, n):
+        ran.append(n)
+        if n:
+            self.apply_async((n - 1,), task_id="same")
+
+    again.apply_async((2,), task_id="same")
+    again.apply_async((2,), task_id="same")
+    with shop.app.worker_thread():
+        shop.idle()
+    assert sorted(ran) == [0, 0, 1, 1, 2, 2]
+
+
+@on_sqlite
+def test_routes_priorities_and_times_become_the_jobs_own(shop: Shop):
+    # contract: Y2
+    topic = Exchange("media", type="topic")
+    shop.celery.conf.task_queues = [Queue("celery"), Queue("video", topic, "video.#")]
+    shop.celery.conf.task_routes = {"mail": {"queue": "mail"}}
+
+    @shop.task(rate_limit="10/m")
+    def mail():
+        pass
+
+    mail.apply_async(priority=3, countdown=3_600)
+    shop.celery.send_task("encode", exchange="media", routing_key="video.hd")
+    first, second = shop.jobs()
+    assert (first.queue, first.priority, first.limit_name, second.queue) == ("mail", 103, "mail", "video")
+    assert abs(first.run_at - first.created_at - timedelta(hours=1)) < timedelta(minutes=1)
+    assert (shop.app.declared_limits["mail"].rate, shop.app.declared_limits["mail"].every) == (1, timedelta(seconds=6))
+    with pytest.raises(EnqueueValueError, match="to 0 queues"):
+        shop.celery.send_task("encode", exchange="media", routing_key="audio")
+    shop.celery.amqp.queues.add(Queue("urgent", queue_arguments={"x-max-priority": 10}))
+    mail.apply_async(priority=3)
+    assert shop.jobs()[-1].priority == 97
+    shop.app.load()
+    assert {"celery", "mail", "video"} <= set(shop.app.declared_queues)
+
+
+@on_sqlite
+def test_an_expired_task_is_revoked(shop: Shop, receive):
+    # contract: Y2
+    revoked, task = receive(signals.task_revoked), shop.task()(get)
+    with shop.app.worker_thread(), pytest.raises(TaskRevokedError, match="expired"):
+        get(task.apply_async((1,), countdown=3_600, expires=0.01))
+    assert [each["expired"] for each in revoked] == [True]
+
+
+@on_sqlite
+def test_reject(shop: Shop):
+    # contract: Y2
+    @shop.task(bind=True, acks_late=True)
+    def picky(self):
+        raise Reject("no", requeue=not self.request.delivery_info["redelivered"])
+
+    with shop.app.worker_thread():
+        picky.delay()
+        shop.idle()
+    assert [job.state for job in shop.jobs()] == ["succeeded", "dead"]
+
+
+def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, receive):
+    # contract: Y4
+    ran, revoked = [], receive(signals.task_revoked)
+
+    @shop.task()
+    def note(text):
+        ran.append(text)
+
+    waiting, kept, tail = note.delay("waiting"), note.delay("kept"), chain(note.si("head"), note.si("tail")).delay()
+    stamped = note.s("stamped")
+    stamped.stamp(order=7)
+    stamped.delay()
+    waiting.revoke()
+    shop.celery.control.revoke(tail.id)
+    shop.celery.control.revoke_by_stamped_headers({"order": 7})
+    assert waiting.state == "REVOKED"
+    with shop.app.worker_thread():
+        shop.idle()
+    assert (sorted(ran), kept.state, tail.state, len(revoked)) == (["head", "kept"], "SUCCESS", "REVOKED", 3)
+
+
+def test_inspect_and_purge(shop: Shop):
+    # contract: Y4
+    shop.celery.conf.worker_concurrency = 1
+    started, release = threading.Event(), threading.Event()
+
+    @shop.task()
+    def hold(n):
+        started.set()
+        release.wait(BOUND)
+
+    plain = shop.app.declare("plain", max_attempts=1, timeout=1, queue="celery")
+    inspect = shop.celery.control.inspect()
+    assert (inspect.ping(), shop.celery.control.ping()) == (None, [])
+    with shop.app.worker_thread():
+        active = hold.delay(1)
+        assert started.wait(BOUND)
+        due, later = hold.delay(2), hold.apply_async((3,), countdown=3_600)
+        plain.using(delay="1h").enqueue()
+        wait_until(inspect.ping)
+        [name] = inspect.ping()
+        assert [(task["id"], task["args"]) for task in inspect.active()[name]] == [(active.id, [1])]
+        assert [task["id"] for task in inspect.reserved()[name]] == [due.id]
+        assert [task["request"]["id"] for task in inspect.scheduled()[name]] == [later.id]
+        assert "hold" in inspect.registered()[name]
+        assert [queue["name"] for queue in inspect.active_queues()[name]] == ["celery"]
+        assert shop.celery.control.ping([name.partition(":")[0]]) == [{name: {"ok": "pong"}}]
+        assert shop.celery.control.ping(["celery@elsewhere"]) == []
+        with shop.celery.connection() as connection:
+            assert connection.default_channel.queue_declare("celery", passive=True).message_count == 3
+        assert shop.celery.control.purge() == 2
+        release.set()
+    assert [job.state for job in shop.jobs()] == ["succeeded", "cancelled", "cancelled", "pending"]
+    with pytest.raises(ArgumentError, match="don't answer"):
+        shop.celery.control.pool_grow()
+
+
+def test_a_transactional_task_keeps_its_retry_and_its_error_callback(shop: Shop, engine):
+    # contract: Y5
+    with engine.begin() as connection:
+        connection.execute(sa.text("CREATE TABLE note (n integer)"))
+    ran = []
+
+    @shop.task()
+    def note(text):
+        ran.append(text)
+
+    @shop.task(bind=True, rowlock={"transactional": True}, time_limit=60)
+    def book(self, fail):
+        current_context().session().execute(sa.text(f"INSERT INTO note VALUES ({self.request.retries})"))
+        note.delay(f"sent by try {self.request.retries}, fail={fail}")
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        if fail:
+            raise ValueError
+
+    with shop.app.worker_thread():
+        book.delay(False)
+        book.apply_async((True,), link_error=note.si("errback"))
+        shop.idle()
+    with engine.connect() as connection:
+        assert connection.scalars(sa.text("SELECT n FROM note")).all() == [1]
+    assert sorted(ran) == ["errback", "sent by try 1, fail=False"]
+    assert [job.error_summary for job in shop.jobs(state="dead")] == ["the task raised ValueError"]
+
+
+@on_sqlite
+def test_a_task_sent_by_name_gets_its_lock(shop: Shop, app_factory):
+    # contract: Y5
+    @shop.task(rowlock={"lock": "customer:{customer}"})
+    def bill(order, customer=7):
+        pass
+
+    other = Celery("other", fixups=[], set_as_current=False)
+    attach(other, app_factory())
+    other.send_task("bill", (1,))
+    bill.delay(2, 8)
+    with shop.app.worker_thread():
+        shop.idle()
+    assert [job.lock_name for job in shop.jobs()] == [None, "customer:8", "customer:7"]
+
+
+@on_sqlite
+def test_a_task_becomes_a_plain_job(shop: Shop, app_factory):
+    # contract: Y5
+    shop.celery.send_task("bill", (1,))
+    ran, app, celery = [], app_factory(), Celery("new", fixups=[])
+    celery.conf.worker_pool = "threads"
+    attach(celery, app)
+
+    def from_celery(args, kwargs, message):
+        return bill.prepare(*args, **kwargs)
+
+    @app.job(name="bill", max_attempts=1, timeout=5, accepts=[from_celery])
+    def bill(ctx: Context, order: int):
+        ran.append(order)
+
+    celery.send_task("bill", (2,))
+    with pytest.raises(EnqueueValueError, match="is a Rowlock job"):
+        celery.send_task("bill", (3,), link=celery.signature("bill"))
+    with app.worker_thread():
+        shop.idle()
+    assert sorted(ran) == [1, 2]
+
+
+@on_sqlite
+def test_the_workers_signals(shop: Shop, receive):
+    # contract: Y2
+    names = ["celeryd_init", "worker_init", "worker_ready", "worker_shutting_down", "worker_shutdown"]
+    seen = {name: receive(getattr(signals, name)) for name in names}
+    with shop.app.worker_thread():
+        assert [len(each) for each in seen.values()] == [1, 1, 1, 0, 0]
+    assert [len(each) for each in seen.values()] == [1] * 5
+    assert seen["worker_ready"][0]["sender"].app is shop.celery
+
+
+@on_sqlite
+def test_eager_mode_and_the_test_kit(shop: Shop):
+    # contract: Y2
+    @shop.task()
+    def double(n):
+        return 2 * n
+
+    with TestApp(shop.app) as t:
+        result = double.delay(2)
+        t.drain()
+        assert result.result == 4
+    shop.celery.conf.task_always_eager = True
+    assert (double.delay(1).get(), shop.jobs()) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "advice"),
+    [
+        ({"task_serializer": "pickle"}, {}, 'use "json"'),
+        ({}, {"serializer": "pickle"}, "task 'get'"),
+        ({"worker_pool": "gevent"}, {}, 'use "threads"'),
+        ({"task_queues": [Broadcast("all")]}, {}, "'all' is a broadcast"),
+        ({"result_backend": "rpc://"}, {}, "use a database"),
+        ({"task_protocol": 1}, {}, "set it to 2"),
+        ({}, {"rowlock": {"key": 1}}, "the options are"),
+        ({}, {"rowlock": {"transactional": "yes"}}, "give a bool"),
+    ],
+)
+def test_what_cant_work_is_refused(settings, options, advice, monkeypatch):
+    # contract: Y6
+    monkeypatch.setattr("celery._state.default_app", None)
+    celery, app = Celery("bad", fixups=[], set_as_current=False), App("sqlite:///never.db")
+    celery.conf.update(settings)
+    attach(celery, app)
+    celery.task(name="get", shared=False, **options)(get)
+    with pytest.raises(DeclarationError, match=advice):
+        app.validate()
+    with pytest.raises(EncodeError, match=r"pickle|protocol"):
+        celery.send_task("x", serializer="pickle", ignore_result=True)
+
+
+def test_a_celery_without_an_internal_is_refused(monkeypatch):
+    # contract: Y6
+    monkeypatch.delattr("celery.app.trace.build_tracer")
+    with pytest.raises(DeclarationError, match=r"has no celery\.app\.trace:build_tracer"):
+        checks.require_internals(Celery(fixups=[], set_as_current=False))

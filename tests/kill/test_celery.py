@@ -1,0 +1,287 @@
+"""Celery's tasks in real workers: handler processes, time limits, crashes, Django, and the move from a broker."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import secrets
+import socket
+import subprocess
+import sys
+import time
+
+import pytest
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from kombu import Connection
+
+from support.django_site import Site
+from support.waiting import BOUND, wait_until
+
+on_sqlite = pytest.mark.databases("sqlite", reason="Y3: the adapter has no SQL of its own")
+on_postgresql = pytest.mark.databases("postgresql", reason="Y7: the brokers differ, not the databases")
+
+SHOP = """
+from celery import Celery, chord, signals
+from celery.exceptions import SoftTimeLimitExceeded
+from rowlock.celery import attach
+
+celery = Celery("shop", broker={broker!r}, backend={backend!r}, fixups=[], set_as_current=False)
+celery.conf.update(worker_pool={pool!r}, task_default_queue={queue!r}, control_exchange={queue!r})
+if not os.environ.get("BEFORE_ROWLOCK"):
+    attach(celery, app)
+task = lambda **options: lambda function: celery.task(name=function.__name__, shared=False, **options)(function)
+
+if "run" in sys.argv or sys.argv == ["-c"]:
+    signals.worker_process_init.connect(lambda **_: note("process_init"), weak=False)
+    signals.worker_shutting_down.connect(lambda **_: note("shutting_down"), weak=False)
+
+@task()
+def say(what):
+    note(what)
+
+@task()
+def early():
+    hold("early")
+
+@task(acks_late=True)
+def late():
+    hold("late")
+    return "done"
+
+@task(acks_late=True, time_limit=1)
+def endless():
+    note("endless")
+    time.sleep(100)
+
+@task()
+def tidy():
+    try:
+        time.sleep(100)
+    except SoftTimeLimitExceeded:
+        return "tidied"
+
+@task(acks_late=True)
+def member(n):
+    note("member")
+    time.sleep(0.05)
+    return n
+
+@task(acks_late=True)
+def total(numbers):
+    return sum(numbers)
+"""
+
+
+@pytest.fixture
+def shop(kill_kit, database, tmp_path, monkeypatch):
+    def make(pool="threads", broker="memory://", queue="celery", **settings):
+        monkeypatch.setattr("celery._state.default_app", None)
+        source = SHOP.format(pool=pool, broker=broker, queue=queue, backend=f"file://{tmp_path}/results")
+        (tmp_path / "results").mkdir()
+        return kill_kit("import sys", after=source, beside=True, **settings)
+
+    return make
+
+
+def get(result, timeout=BOUND):
+    return result.get(timeout=timeout, interval=0.02)
+
+
+def dead(kit):
+    return {job.job: job.error_summary for job in kit.module.app.jobs.list(state="dead").items}
+
+
+@on_sqlite
+def test_time_limits_and_terminate_in_handler_processes(shop):
+    # contract: Y3
+    kit = shop("prefork")
+    tasks, worker = kit.module, kit.start("--concurrency", "1")
+    assert get(tasks.tidy.apply_async(soft_time_limit=0.2), 60) == "tidied"
+    with pytest.raises(TimeLimitExceeded):
+        get(tasks.endless.apply_async(link_error=tasks.say.si("errback")), 60)
+    kit.wait_for("errback")
+    held = tasks.early.delay()
+    [running] = kit.wait_for("early")
+    held.revoke(terminate=True)
+    wait_until(lambda: tasks.app.jobs.list(state="cancelled").items)
+    assert (len(kit.effects("endless")), dead(kit)) == (1, {"endless": "the task exceeded its time limit of 1 s"})
+    assert running.pid != worker.pid
+    assert running.pid in {each.pid for each in kit.effects("process_init")}
+
+
+@pytest.mark.parametrize(
+    ("dialect", "how"),
+    [("sqlite", "shutdown"), *((each, "kill") for each in ("sqlite", "postgresql", "mariadb", "mysql"))],
+)
+def test_only_a_task_with_acks_late_starts_again(shop, how):
+    # contract: Y3
+    kit = shop("prefork" if how == "shutdown" else "threads", runtime={"shutdown_ms": 100})
+    early, late = kit.module.early.delay(), kit.module.late.delay()
+    worker = kit.start()
+    kit.wait_for("early", timeout=60), kit.wait_for("late", timeout=60)
+    worker.kill() if how == "kill" else worker.term()
+    worker.wait()
+    kit.release("late")
+    kit.start()
+    assert get(late, 60) == "done"
+    with pytest.raises(WorkerLostError):
+        get(early, 60)
+    wait_until(lambda: dead(kit))
+    assert "because it doesn't have acks_late" in dead(kit)["early"]
+    assert (len(kit.effects("early")), len(kit.effects("late"))) == (1, 2)
+    assert len(kit.effects("shutting_down")) == (how == "shutdown")
+
+
+@pytest.mark.slow
+def test_chords_of_a_thousand_tasks_end_under_repeated_kills(shop):
+    # contract: Y3
+    kit = shop(job={"workers": 8})
+    tasks = kit.module
+    results = [tasks.chord([tasks.member.s(n) for n in range(50)], tasks.total.s()).delay() for _ in range(20)]
+    for done in range(60, 1_000, 100):
+        worker = kit.start()
+        kit.wait_for("member", done, timeout=120)
+        time.sleep(random.random() / 10)
+        worker.kill()
+    kit.start()
+    assert [get(result, 200) for result in results] == [sum(range(50))] * 20
+    assert not dead(kit)
+
+
+# --- the cut-over ----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=[("redis://127.0.0.1:6379/13", 6379), ("amqp://127.0.0.1:5672//", 5672)], ids=["redis", "amqp"])
+def broker(request):
+    """A broker's URL, and the name of a queue for this test."""
+    url, port = request.param
+    try:
+        socket.create_connection(("127.0.0.1", port), 3).close()
+    except OSError:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"no broker at {url}")
+    queue = f"rl_{secrets.token_hex(4)}"
+    yield url, queue
+    with Connection(url) as connection:
+        if url.startswith("redis"):
+            client = connection.default_channel.client
+            client.delete(queue, *client.keys(f"*{queue}*"))
+        else:
+            connection.default_channel.queue_delete(queue)
+
+
+def before_rowlock(kit, source):
+    command = [sys.executable, "-c", f"from {kit.name} import *\n{source}"]
+    env = {**os.environ, "BEFORE_ROWLOCK": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run(command, env=env, check=True, timeout=120)
+
+
+@on_postgresql
+def test_the_cut_over_with_a_live_celery_worker(shop, broker):
+    # contract: Y7
+    url, queue = broker
+    kit = shop(broker=url, queue=queue)
+    tasks = kit.module
+    before_rowlock(kit, "(say.si('head') | say.si('tail')).delay(); say.apply_async(('tomorrow',), countdown=86_400)")
+    old = kit._add(
+        [sys.executable, "-m", "celery", "-A", f"{kit.name}:celery", "worker", "--without-mingle"], None, fork=False
+    )
+    kit.wait_for("head", timeout=60)
+    wait_until(lambda: tasks.app.jobs.list().items)  # the old worker publishes to Rowlock
+    refused = kit.run("celery", "move", url, f"{kit.name}:app")
+    assert (refused.wait(60), "Celery workers still answer" in refused.stderr) == (1, True), refused.stderr
+    old.term()
+    old.wait(60)
+    with Connection(url) as connection:
+        connection.Producer().publish("not a task", routing_key=queue)
+    before_rowlock(kit, "say.apply_async(('urgent',), priority=6)")
+    for expected in ("2 moved, 0 skipped because their jobs exist, 1 left", "0 moved, 0 skipped because"):
+        moved = kit.run("celery", "move", url, f"{kit.name}:app")
+        assert (moved.wait(60), expected in moved.stderr) == (1, True), moved.stderr
+    kit.start()
+    kit.wait_for("tail"), kit.wait_for("urgent")
+    [later] = tasks.app.jobs.list(state="scheduled").items
+    assert json.loads(tasks.app.jobs.payload(later.id))["args"] == ["tomorrow"]
+
+
+@on_postgresql
+def test_a_move_that_is_killed_loses_nothing_and_doubles_nothing(shop, broker):
+    # contract: Y7
+    url, queue = broker
+    kit = shop(broker=url, queue=queue)
+    app = kit.module.app
+    before_rowlock(kit, "for n in range(20): say.delay(n)")
+    dies = f"""
+from {kit.name} import *
+from rowlock.celery import move
+move.PING_S = 0.1
+enqueue = app.enqueue_many
+app.enqueue_many = lambda calls: enqueue(calls)[0].id == 7 and os.kill(os.getpid(), 9)
+move.move(app, {url!r}, (), lambda *_: None)
+"""
+    assert kit._add([sys.executable, "-c", dies], None, fork=False).wait(60) == -9
+    again = kit.run("celery", "move", url, f"{kit.name}:app")
+    assert (again.wait(60), "13 moved, 1 skipped" in again.stderr) == (0, True), again.stderr
+    assert sorted(json.loads(app.jobs.payload(job.id))["args"][0] for job in app.jobs.list().items) == list(range(20))
+
+
+# --- Django ------------------------------------------------------------------------------------------------------
+
+CELERY = """
+from celery import Celery
+from rowlock.celery import attach
+
+celery = Celery("shop", include=["shop.celery_tasks"])
+celery.config_from_object("django.conf:settings", namespace="CELERY")
+attach(celery)
+"""
+TASKS = """
+from celery import shared_task
+from shop.models import Note
+
+@shared_task
+def write(text):
+    Note.objects.create(text=text)
+    return len(text)
+
+@shared_task
+def total(numbers):
+    return sum(numbers)
+
+@shared_task(bind=True, rowlock={"transactional": True}, time_limit=60)
+def book(self):
+    Note.objects.create(text=f"try {self.request.retries}")
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+"""
+
+
+@pytest.mark.databases("sqlite", "postgresql", "mariadb", reason="Y1: Django treats MySQL like MariaDB")
+def test_a_django_project_without_redis(database, tmp_path):
+    # contract: Y1, Y5
+    settings = "del TASKS\nINSTALLED_APPS += ['django_celery_results']\nCELERY_RESULT_BACKEND = 'django-db'\n"
+    with Site(tmp_path, database.url, settings=settings + "CELERY_WORKER_CONCURRENCY = 2") as site:
+        (site.folder / "shop/__init__.py").write_text(CELERY)
+        (site.folder / "shop/celery_tasks.py").write_text(TASKS)
+        (site.folder / "shop/tasks.py").write_text("")
+        site.manage("migrate")
+        site.worker()
+        site.run("""
+            import asyncio, pytest
+            from celery import chord
+            from rowlock.errors import TransactionMisuse
+            from shop.celery_tasks import book, total, write
+
+            with pytest.raises(TransactionMisuse), transaction.atomic():
+                write.delay("rolled back").get(timeout=5)
+            with transaction.atomic():
+                write.delay("revoked").revoke()
+                result, booked = chord([write.s("a"), write.s("bc")], total.s()).delay(), book.delay()
+
+            async def view():
+                return write.delay("from a coroutine")
+
+            results = result, booked, asyncio.run(view())
+            assert [each.get(timeout=90, interval=0.05) for each in results] == [3, None, 16]
+            assert sorted(texts()) == ["a", "bc", "from a coroutine", "try 1"], texts()
+        """)
