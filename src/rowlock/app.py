@@ -65,6 +65,7 @@ from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
 from rowlock.store.targets import Target
 from rowlock.store.tenant_database import tenant_name
+from rowlock.worker.attempts.stray_tasks import current_context
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
@@ -94,6 +95,19 @@ async def _worker_until_the_end(app: App) -> AsyncGenerator[None]:
             yield
     finally:
         await app.aclose()
+
+
+def _warn_if_own_duplicate(
+    ctx: Context, job: Job[Any, Any], requests: Sequence[EnqueueRequest], results: Sequence[Enqueued]
+) -> None:
+    for request, result in zip(requests, results, strict=True):
+        if (result.id, job.name) == (ctx.id, ctx.job) and request.debounce_ms is None:
+            log.warning(
+                "job %d (%r) has enqueued its own key, and so nothing was enqueued; give the next job another key, "
+                "such as one with the page number, or use debounce",
+                ctx.id,
+                ctx.job,
+            )
 
 
 def _in_schema_of_job(ctx: Context) -> AbstractContextManager[None]:
@@ -127,6 +141,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         include: Groups of jobs, or names of modules that contain groups.
         max_attempts: 1..100, the default for jobs that don't get one from their declaration or group.
         timeout: The default timeout: seconds, a timedelta or a string such as "5m", at most `job.timeout_max_ms`.
+        typed: False ignores the annotations of the parameters of `app.job`, so that each takes any JSON value.
         errors: "full" stores the text and the traceback of each failure, up to 8 KB. They can contain secrets. "safe",
             the default, stores the exception's class and location, and only the text of a `SafeError`.
         lifespan: A function that returns an async context manager, for resources that handlers share. Each worker
@@ -152,6 +167,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         include: Iterable[JobGroup | str] = (),
         max_attempts: int | EllipsisType = ...,
         timeout: Duration | EllipsisType = ...,
+        typed: bool = True,
         errors: Literal["safe", "full"] | None = None,
         lifespan: Callable[[], AbstractAsyncContextManager[Any]] | None = None,
         schedule_changes: Literal["refuse", "follow"] = "refuse",
@@ -175,7 +191,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._declared = Declarations(defaults, loaded.job, on_job=self._on_job)
         self._schedules = DeclaredSchedules(schedule_changes, lambda: self.declared_jobs)
         self._subscriptions = DeclaredSubscriptions()
-        self._own_group = JobGroup()
+        self._own_group = JobGroup(typed=typed)
         self._hooks = Hooks(
             schemas={tenant_name(db, name): name for db in loaded.database for name in loaded.tenants(db)}
         )
@@ -554,6 +570,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     ) -> None:
         self._events.enqueued(self._parts.meter, job.name, db.name, requests, results)
         db.wakeups.enqueued(requests, results)
+        if not all(each.created for each in results) and (ctx := current_context()) and ctx.database == db.name:
+            _warn_if_own_duplicate(ctx, job, requests, results)
 
     def _database_of(self, call: Call) -> Database:
         job, databases = call.job, self._parts.databases.all()

@@ -143,6 +143,10 @@ class HandlerKilled(SafeError):
     """The process of a handler with `executor="process"` has ended before the handler did."""
 
 
+class SoftTimeout(SafeError):
+    """A handler in a process of its own has exceeded its `soft_timeout`. It can catch this, and clean up."""
+
+
 class NotShared(RowlockError):
     """`ctx.state` was used in a handler with `executor="process"`. It belongs to the worker's own process."""
 

@@ -285,3 +285,23 @@ def test_a_django_project_without_redis(database, tmp_path):
             assert [each.get(timeout=90, interval=0.05) for each in results] == [3, None, 16]
             assert sorted(texts()) == ["a", "bc", "from a coroutine", "try 1"], texts()
         """)
+
+
+# --- plain jobs ------------------------------------------------------------------------------------------------
+
+
+@on_sqlite
+def test_a_soft_timeout_lets_a_handler_clean_up(kill_kit, database):
+    # contract: Y8
+    kit = kill_kit("""
+        @jobs.job(name="slow", max_attempts=1, timeout=60, soft_timeout=0.1, executor="process")
+        def slow(ctx: Context, n: int):
+            try:
+                time.sleep(100)
+            finally:
+                note(f"cleaned up {ctx.arguments['n']}")
+    """)
+    id = kit.module.slow.enqueue(7).id
+    kit.start()
+    kit.wait_for("cleaned up 7", timeout=50)
+    wait_until(lambda: kit.module.app.jobs.get(id).error_class == "rowlock.errors.SoftTimeout")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import signal
 import threading
-from collections.abc import Callable, Generator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import wraps
 from typing import Any
@@ -23,6 +21,7 @@ from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.celery.worker_view import WorkerView, hostname
+from rowlock.worker.handler_processes.interrupt import interrupt_after
 from rowlock.worker.process_name import is_handler_process
 
 
@@ -64,7 +63,7 @@ class Runner:
     def _trace(self, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
         soft_limit = request.time_limits[1] or own.task.soft_time_limit or self._celery.conf.task_soft_time_limit
         try:
-            with _soft_limit(soft_limit) if soft_limit and is_handler_process() else nullcontext():
+            with interrupt_after(soft_limit if is_handler_process() else None, SoftTimeLimitExceeded):
                 ended = self._tracer(own)(request.id, request.args, request.kwargs, request.request_dict)
         except Reject as rejection:  # from a hook
             return self._rejected(own, stored, request, rejection)
@@ -152,26 +151,6 @@ class Runner:
         from rowlock.django.config import get_config
 
         return transaction.atomic(using=get_config().database_alias())
-
-
-@contextmanager
-def _soft_limit(seconds: float) -> Generator[None]:
-    """Raise `SoftTimeLimitExceeded` in the block after this time. As in Celery, the signal is SIGUSR1."""
-    running = True
-
-    def interrupt(*_: object) -> None:
-        if running:
-            raise SoftTimeLimitExceeded
-
-    signal.signal(signal.SIGUSR1, interrupt)
-    timer = threading.Timer(seconds, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        running = False
-        timer.cancel()
 
 
 def _info(error: Exception) -> Any:

@@ -68,6 +68,8 @@ class JobOptions(DeclareOptions, ScheduleOptions, total=False):
     """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
     signature: Callable[..., Any] | None
     """A function whose signature `enqueue` uses, for when a decorator injects or converts arguments. Never called."""
+    typed: bool
+    """False ignores the parameters' annotations, so that each takes any JSON value. The default is the group's."""
     schedule: When | None
     """A cron expression such as "0 9 * * MON-FRI", a `Cron`, an `Every`, a timedelta, or a list of these.
 
@@ -78,7 +80,7 @@ class JobOptions(DeclareOptions, ScheduleOptions, total=False):
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a string such as "1h"."""
 
 
-_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature"}
+_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature", "typed"}
 
 
 class _Untyped:
@@ -230,6 +232,7 @@ class JobGroup(JobDecorators):
         database: The database that stores its jobs, unless they name another one.
         max_attempts: The default for its jobs, 1..100. If not given, the application's.
         timeout: The default for its jobs: seconds, a timedelta or a string. If not given, the application's.
+        typed: False ignores the annotations of its jobs' parameters, so that each takes any JSON value.
 
     Raises:
         DeclarationError: A value is out of bounds.
@@ -241,7 +244,9 @@ class JobGroup(JobDecorators):
         *,
         max_attempts: int | EllipsisType = ...,
         timeout: Duration | EllipsisType = ...,
+        typed: bool = True,
     ) -> None:
+        self._typed = _flag(typed, "JobGroup: typed")
         self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "JobGroup")
         self.database = database_name(database, who="JobGroup")
         self._jobs: list[Job[Any, Any]] = []
@@ -299,12 +304,14 @@ class JobGroup(JobDecorators):
         signature: Any = handler if options.get("signature") is None else options["signature"]
         if signature is not handler:
             require_callable_as(handler, signature, job=where)
+        only = None if _flag(options.get("typed", self._typed), f"{where}: typed") else (Context, BatchEnded)
         try:
-            parameters = Parameters(read_parameters(signature, job=where, names=names), where=where, names=names)
+            read = read_parameters(signature, job=where, names=names, only=only)
+            parameters = Parameters(read, where=where, names=names)
         except DeclarationError as error:
             error.args = (f"{error}{decorator_hint(signature)}",)
             raise
-        rest = {option: value for option, value in options.items() if option not in ("name", "signature")}
+        rest = {option: value for option, value in options.items() if option not in ("name", "signature", "typed")}
         job = self._add_job(where, name, parameters, rest, names, handler, site)
         job._describe_as(function, signature)
         return job
@@ -372,9 +379,20 @@ def refuse_declaration(function: object) -> NoReturn:
     raise DeclarationError(f"{where}declare a job with @app.job, or @app.job(max_attempts=5, timeout=30)")
 
 
+def _flag(value: object, what: str) -> bool:
+    if not isinstance(value, bool):
+        raise DeclarationError(f"{what} is {shown(value)}; give True or False")
+    return value
+
+
 def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | None) -> None:
     why = None
     if not policy.in_process:
+        if policy.soft_timeout is not None:
+            raise DeclarationError(
+                f'{where}: soft_timeout needs executor="process", because nothing can interrupt a thread; an async '
+                f"handler can use asyncio.timeout"
+            )
         return
     if handler is None:
         why = "is for a job with a handler; its handler lives in another program, so declare it there"

@@ -69,8 +69,11 @@ class Backend(BaseTaskBackend):
             with suppress(NotFound):  # the caller's snapshot may hide the other job
                 result = app.task_result(enqueued.id)
         config = app.config.backends.get(self.alias)
-        if config and config.options.get("INLINE") and app.drain_if_test():
-            result.refresh()
+        if config and config.options.get("INLINE"):
+            if app.drain_if_test():
+                result.refresh()
+            else:
+                _warn_of_inline()
         return result
 
     def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
@@ -98,6 +101,14 @@ class Backend(BaseTaskBackend):
         if apps.ready:
             _warn_if_unserved(task.module_path, task.queue_name)
         return task_job
+
+
+@lru_cache(maxsize=1)  # cached, to warn only once
+def _warn_of_inline() -> None:
+    log.warning(
+        "the option INLINE works only in tests and on in-memory SQLite, so tasks wait for a worker here; start "
+        "`manage.py rowlock run`, or use `with rowlock.django.app.worker_thread():`"
+    )
 
 
 @lru_cache(maxsize=4_096)  # cached, to warn only once per task and queue

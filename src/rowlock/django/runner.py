@@ -67,6 +67,8 @@ class TaskRunner:
         def outcome_of(result: Any, returned: Any) -> Any:
             outcome, value = task_job.outcome(returned, self._app.settings.job.payload_max)
             results.update(result, _return_value=value)
+            if (ctx := current_context()) is not None:
+                ctx.result = value
             return outcome
 
         def run(*args: Any, **kwargs: Any) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
 from typing import Any, Self
 
 from rowlock.declare.group import JobOptions
@@ -13,10 +13,15 @@ from rowlock.model.job import Call
 from rowlock.model.validation import did_you_mean
 
 # The excluded options have Django equivalents, such as `queue_name`, or don't apply to untyped arguments.
-JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "signature"}
+JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "signature", "typed"}
 ENQUEUE_OPTIONS = frozenset(EnqueueOptions.__annotations__) - {"queue", "priority", "run_at", "schema"} | {"detached"}
 TASK_OPTIONS = JOB_OPTIONS | ENQUEUE_OPTIONS - {"batch"}
 
+_HINTS = {
+    "delay": "; write .enqueue(…)",
+    "apply_async": "; write .using(…).enqueue(…)",
+    "handler": "; write .call(…) to run it here",
+}
 _BaseTask: Any = compat.Task
 _DJANGO_FIELDS = frozenset(each.name for each in fields(_BaseTask))
 
@@ -55,6 +60,26 @@ class Task(_BaseTask):
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call:
         """Return a validated call for `app.enqueue_many`, `app.batch` or a schedule. Raises as `enqueue` does."""
         return self.get_backend().prepare(self, args, kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"a Django task has no attribute {name!r}{_HINTS.get(name, '')}")
+
+
+def _set_attribute(task: Task, name: str, value: object) -> None:
+    if name in task.__dataclass_fields__:
+        raise FrozenInstanceError(f"cannot assign to field {name!r}")
+    object.__setattr__(task, name, value)
+
+
+def _delete_attribute(task: Task, name: str) -> None:
+    if name in task.__dataclass_fields__:
+        raise FrozenInstanceError(f"cannot delete field {name!r}")
+    object.__delattr__(task, name)
+
+
+# A frozen dataclass can't define these itself. Only the fields stay frozen, so that tests can patch `enqueue`.
+setattr(Task, "__setattr__", _set_attribute)  # noqa: B010
+setattr(Task, "__delattr__", _delete_attribute)  # noqa: B010
 
 
 def check_names(options: Mapping[str, Any], known: frozenset[str], where: str) -> None:

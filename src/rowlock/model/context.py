@@ -14,6 +14,7 @@ import msgspec
 from rowlock.errors import LeaseLost, NotShared, TransactionMisuse
 from rowlock.model.attachments import Attachment
 from rowlock.model.batches import Batch, batch_id
+from rowlock.model.outcomes import Outcome
 from rowlock.model.progress import checked_progress
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ class Context:
         "_stop_reason",
         "_stopping",
         "_transaction",
+        "arguments",
         "attempt",
         "database",
         "deadline",
@@ -75,6 +77,7 @@ class Context:
         "key",
         "max_attempts",
         "queue",
+        "result",
         "run_at",
         "schema",
         "state",
@@ -98,6 +101,10 @@ class Context:
     """The job's schema, one of `database.<name>.schemas`. None in the database's main schema."""
     run_at: datetime
     """When the job was due, in UTC. For a schedule, this is the scheduled time."""
+    arguments: Mapping[str, Any]
+    """The job's arguments by parameter name, read-only and without defaults. Empty for a row of a queue table."""
+    result: Any
+    """What the job's handler has returned, for middleware. None before that, and for an outcome."""
     state: Any
     """What `App(lifespan=…)` has yielded in this worker, the same for all handlers. None without a lifespan."""
 
@@ -126,6 +133,8 @@ class Context:
         self.queue = queue
         self.run_at = run_at
         self.state = state
+        self.arguments = _NO_HEADERS
+        self.result = None
         self._headers = headers
         self.database = database
         self.schema = schema
@@ -250,6 +259,15 @@ class Context:
     ) -> None:
         """Set the callbacks that save attachments and check the lease. The worker calls this."""
         self._on_attach, self._is_held = on_attach, is_held
+
+    def _set_arguments(self, arguments: Mapping[str, Any]) -> None:
+        """Show the job's arguments. The worker calls this."""
+        self.arguments = MappingProxyType(arguments)
+
+    def _returned(self, value: Any) -> None:
+        """Keep the handler's return value."""
+        if not issubclass(type(value), Outcome):
+            self.result = value
 
     def _join(self, transaction: Transaction) -> None:
         """Give the handler its transaction. The worker calls this."""

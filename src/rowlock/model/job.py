@@ -416,6 +416,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.queue: str = policy.queue
         self.priority: int = policy.priority
         self._attempt_limits = policy.attempt_limits
+        self.soft_timeout: timedelta | None = policy.soft_timeout
         self.retry_on = policy.retry_on
         self.count_interruptions: bool = policy.count_interruptions
         self.backoff: Backoff | None = policy.backoff
@@ -544,11 +545,16 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         call = self._parameters.call
         outcome_of = ignore_result if self._kept_result is None else self._kept_result.outcome_of
 
+        def ended(value: Any, context: Any) -> Any:
+            if context is not None:
+                context._returned(value)  # noqa: SLF001
+            return outcome_of(value, payload_max)
+
         async def run_async(arguments: Arguments, context: Any) -> Any:
-            return outcome_of(await call(handler, arguments, context), payload_max)
+            return ended(await call(handler, arguments, context), context)
 
         def run(arguments: Arguments, context: Any) -> Any:
-            return outcome_of(call(handler, arguments, context), payload_max)
+            return ended(call(handler, arguments, context), context)
 
         return run_async if self.is_async else run
 

@@ -45,6 +45,8 @@ class DeclareOptions(TypedDict, total=False):
     """The maximum number of attempts, including the first: 1..100."""
     timeout: Duration
     """The timeout of each attempt, from the handler's start: 1 ms..1 h. `job.timeout_max_ms` allows up to a day."""
+    soft_timeout: Duration | None
+    """With `executor="process"`, the handler gets `SoftTimeout` after this time, 1 ms..1 d. Keep it below `timeout`."""
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None
     """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
     count_interruptions: bool
@@ -113,6 +115,7 @@ class Policy:
     """The checked options of a job. `backoff`, `lease` and `overrun` are None where the settings decide."""
 
     attempt_limits: AttemptLimits
+    soft_timeout: timedelta | None
     retry_on: tuple[type[BaseException], ...] | None
     count_interruptions: bool
     aliases: tuple[str, ...]
@@ -141,6 +144,7 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
     given = Options(options, known, where=job)
     return Policy(
         attempt_limits=AttemptLimits.read(options, job),
+        soft_timeout=given.read("soft_timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX),
         retry_on=given.read("retry_on", _exception_classes, None),
         count_interruptions=given.flag("count_interruptions"),
         aliases=_aliases(options.get("aliases", ()), job=job, name=name),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import inspect
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_origin, get_type_hints
 
 from rowlock.errors import DeclarationError
@@ -18,18 +18,28 @@ from rowlock.model.validation import shown
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> list[inspect.Parameter]:
+def read_parameters(
+    handler: Callable[..., Any], *, job: str, names: Mapping[str, Any], only: Sequence[type] | None = None
+) -> list[inspect.Parameter]:
     """Return the parameters of a job's handler, with annotations resolved. Raises `DeclarationError`.
 
     `job` prefixes error messages. `names` is the namespace for string annotations, from `names_around`.
+    With `only`, all annotations but these classes are dropped, also those that can't be resolved.
     """
     function = require_function(handler, job=job)
-    return [
-        each
-        if each.annotation is inspect.Parameter.empty
-        else each.replace(annotation=resolve_annotation(function, name, each.annotation, names, job=job))
-        for name, each in signature_of(handler).parameters.items()
-    ]
+
+    def annotation_of(parameter: inspect.Parameter) -> Any:
+        if parameter.annotation is parameter.empty:
+            return parameter.empty
+        try:
+            found = resolve_annotation(function, parameter.name, parameter.annotation, names, job=job)
+        except DeclarationError:
+            if only is None:
+                raise
+            return parameter.empty
+        return found if only is None or any(is_annotated_as(cls, found) for cls in only) else parameter.empty
+
+    return [each.replace(annotation=annotation_of(each)) for each in signature_of(handler).parameters.values()]
 
 
 def signature_of(handler: Callable[..., Any]) -> inspect.Signature:

@@ -62,6 +62,10 @@ class JobHandler(HandlerSpec):
         self.overrun_s = overrun_s
         self.decode = _decoder(job, fingerprint)
 
+    def arguments_of(self, input: Any) -> Mapping[str, Any]:
+        """Return the decoded arguments by name."""
+        return input or {}  # None if the payload couldn't be decoded
+
     def for_version(self, fingerprint: str) -> JobHandler:
         """Return a copy that decodes payloads with this fingerprint."""
         other = copy(self)

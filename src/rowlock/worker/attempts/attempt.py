@@ -72,7 +72,7 @@ class Attempt:
     state = AttemptState.OPEN
 
     spec: HandlerSpec
-    input: Any
+    input: Any = None
     task: asyncio.Task[None] | None = None
     begun: float | None = None
     """When the handler started."""
@@ -145,7 +145,8 @@ class Attempt:
 
     def bind_arguments(self) -> None:
         """Create the arguments of a handler that runs in this process."""
-        self._arguments = (self.input, self.context() if self.spec.wants_context else None)
+        is_wanted = self.spec.wants_context or self.owner.resources.middleware
+        self._arguments = (self.input, self.context() if is_wanted else None)
 
     def start_task(self, run: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine that calls `arun`."""
@@ -497,6 +498,7 @@ class Attempt:
                 database=db.name,
                 schema=db.tenant,
             )
+            self._context._set_arguments(self.spec.arguments_of(self.input))  # noqa: SLF001
             buffer = self.owner.hooks.attachments
             on_attach = None if buffer is None else partial(buffer.add, self.id, self.token)
             self._context._connect(on_attach, self.is_held)  # noqa: SLF001

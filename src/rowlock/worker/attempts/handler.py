@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.errors import CorruptPayload
@@ -53,6 +53,10 @@ class HandlerSpec:
     overrun_s: float
     decode: Callable[[Any], Any]
     """Decodes a stored payload into the handler's input. Raises `CorruptPayload`, or any error from user code."""
+
+    def arguments_of(self, input: Any) -> Mapping[str, Any]:
+        """Return `ctx.arguments` for a decoded input. Only jobs have arguments."""
+        return {}
 
 
 def decode(spec: HandlerSpec, payload: bytes | str) -> Any:

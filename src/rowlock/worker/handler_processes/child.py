@@ -23,7 +23,7 @@ from logging.handlers import QueueHandler
 from types import SimpleNamespace
 from typing import Any, cast
 
-from rowlock.errors import SafeError
+from rowlock.errors import SafeError, SoftTimeout
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, Middleware, ProcessContext
 from rowlock.model.error_text import class_paths, full_summary, location
@@ -36,6 +36,7 @@ from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
+from rowlock.worker.handler_processes.interrupt import interrupt_after
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.memory import memory_mb
 
@@ -112,7 +113,10 @@ class Handlers:
         job._knows(call.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
         value = job._decode(call.fingerprint, call.payload)
         run = partial(context._run, job._caller(app.settings.job.payload_max), value)  # noqa: SLF001
-        answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
+        context._set_arguments(value)  # noqa: SLF001
+        seconds = job.soft_timeout.total_seconds() if job.soft_timeout else 0.0
+        with interrupt_after(seconds, lambda: SoftTimeout(f"the handler exceeded its soft timeout of {seconds:g} s")):
+            answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
         if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 

@@ -5,6 +5,7 @@ import json
 import sys
 from contextlib import suppress
 from datetime import date, timedelta
+from unittest import mock
 
 import pytest
 from django.conf import settings
@@ -94,6 +95,25 @@ class Tasks(TestCase):  # contract: G1
             assert "OSError: secret text" in tasks.fail.enqueue().errors[0].traceback
             assert tasks.book.enqueue("a").return_value == {"a": [1]}
         assert tasks.echo.enqueue().status == "READY"
+
+    def test_a_task_can_be_patched(self):
+        with mock.patch.object(tasks.echo, "enqueue") as enqueue:
+            tasks.echo.enqueue(1)
+        enqueue.assert_called_once_with(1)
+        assert tasks.echo.enqueue().status == "READY"
+        with pytest.raises(AttributeError, match=r"write \.enqueue"):
+            tasks.echo.delay()
+        with pytest.raises(AttributeError, match="cannot assign"):
+            tasks.echo.priority = 1
+
+    def test_inline_warns_where_it_has_no_effect(self):
+        with (
+            with_options(INLINE=True),
+            mock.patch.object(app, "drain_if_test", bool),
+            self.assertLogs("rowlock") as logs,
+        ):
+            tasks.echo.enqueue()
+        assert "INLINE works only in tests" in logs.output[0]
 
     def test_invalid_return_value_is_not_retried(self):
         result = finished(tasks.not_json.enqueue(), allow_failures=True)

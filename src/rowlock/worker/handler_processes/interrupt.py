@@ -1,0 +1,34 @@
+"""Interrupt the handler on the main thread of a handler process, before its process is killed."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+
+@contextmanager
+def interrupt_after(seconds: float | None, error: Callable[[], Exception]) -> Generator[None]:
+    """Raise `error()` in the block after this time, unless that is None or 0.
+
+    The signal is SIGUSR1, as in Celery, so that the handler can use SIGALRM itself.
+    """
+    if not seconds:
+        yield
+        return
+    running = True
+
+    def interrupt(*_: object) -> None:
+        if running:
+            raise error()
+
+    signal.signal(signal.SIGUSR1, interrupt)
+    timer = threading.Timer(seconds, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        running = False
+        timer.cancel()
