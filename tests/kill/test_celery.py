@@ -176,6 +176,7 @@ def before_rowlock(kit, source):
     subprocess.run(command, env=env, check=True, timeout=120)
 
 
+@pytest.mark.slow
 @on_postgresql
 def test_the_cut_over_with_a_live_celery_worker(shop, broker):
     # contract: Y7
