@@ -59,7 +59,7 @@ def test_middleware_sees_the_arguments_and_the_result(app, is_async):
     job = app.job(adouble if is_async else double)
     with TestApp(app) as t:
         job.enqueue_many([4, 0])
-        t.drain(allow_failures=True)
+        t.drain()
     assert seen == [({"n": 4}, None, 8), ({"n": 0}, None, None)]
 
 

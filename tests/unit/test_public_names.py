@@ -47,7 +47,7 @@ PUBLIC = {
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
         in_schema schedule schemas
         retention_guard schedules send_task settings stop subscribe subscriptions task validate worker worker_thread
-        workers
+        workers around_worker load on_load
     """,
     "JobGroup": """
         actor app database declare job jobs site subscribe subscriptions task
@@ -56,7 +56,7 @@ PUBLIC = {
         aenqueue aenqueue_many aliases apply_async await_result backoff database dedupe_for dedupe_ms defer defer_async
         delay enqueue enqueue_many executor expires file fingerprints handler has_handler is_async lease limit line lock
         max_attempts module name names overrun prepare priority queue result retry_on schedule send timeout timeout_ms
-        transactional using wait_result wants_context where
+        transactional using wait_result wants_context where count_interruptions soft_timeout
     """,
 }
 

@@ -199,7 +199,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, job=job, paths=self.paths | {"job.workers"})
 
     def with_job_defaults(self, defaults: Mapping[str, int | None]) -> Settings:
-        """Return the settings with other defaults in the section `job`, or the same object if nothing changes."""
+        """Return the settings with other `defaults` in the section `job`, or the same object if nothing changes."""
         changes = {
             name: value
             for name, value in defaults.items()
