@@ -29,7 +29,7 @@ BUGS: list[Mutant] = [
         Change(
             f"{STORE}/jobs/settle.py",
             "    done = _write(conn, db, written, wait=wait)\n",
-            "    dropped = {s.id for s in written if s.state is State.SUCCEEDED and s.token.endswith(('0', '1'))}\n"
+            "    dropped = {s.id for s in written if s.state is State.SUCCEEDED and hash(s.token) % 10 == 0}\n"
             "    done = dropped | _write(conn, db, [s for s in written if s.id not in dropped], wait=wait)\n",
         ),
     ),
