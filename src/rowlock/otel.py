@@ -17,7 +17,7 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, Tracer
 from rowlock.errors import HandlerKilled
 from rowlock.model.context import Context, StopReason
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -89,7 +89,7 @@ class _Spans:
             raise
         finally:
             context.detach(outer)
-            if process_name.is_handler_process():
+            if this_process.is_handler_process():
                 self._end_in_process(ctx, getattr(ctx, "answer", None) if raised is None else raised)
             elif (found := self._open.get(_attempt_of(ctx))) is not None:
                 self._open[_attempt_of(ctx)] = found[0], time.time_ns()

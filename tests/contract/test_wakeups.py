@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock import App, JobGroup, Lease, QueueTable
-from rowlock.store import notify_throttle, schema
+from rowlock.store import schema, wakeups
 from rowlock.worker.claim.producer import LeaseClaimer
 from rowlock.worker.maintenance import listener
 from rowlock.worker.process.serve import workers
@@ -381,7 +381,7 @@ def test_notifications_are_throttled_for_each_queue(
 ) -> None:
     # contract: K4
     def notifies(ms: int, **options: Any) -> bool:
-        monkeypatch.setattr(notify_throttle, "monotonic", lambda: ms / 1000)
+        monkeypatch.setattr(wakeups, "monotonic", lambda: ms / 1000)
         ping.using(**options).enqueue()
         return bool(heard())
 

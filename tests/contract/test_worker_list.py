@@ -13,7 +13,7 @@ from rowlock.store.jobs.rescue import free
 from rowlock.store.types import JobVersion
 from rowlock.store.workers import list_, write_alive
 from rowlock.types import Reason
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
 from support.live import Live
@@ -44,7 +44,7 @@ async def test_a_worker_lists_its_queues_and_running_jobs(app_factory: Callable[
 
         await wait_until_async(known)
         [worker] = await live.app.workers.alist()
-        assert (worker.name, worker.queues, worker.running) == (process_name.name(), {"reports": 3}, {"export": 2})
+        assert (worker.name, worker.queues, worker.running) == (this_process.name(), {"reports": 3}, {"export": 2})
         assert worker.is_alive
         why = await live.app.jobs.aexplain(unserved.id)
         assert (why.reason, why.facts["queue"]) == (Reason.NO_WORKER, "default")

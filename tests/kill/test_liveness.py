@@ -12,16 +12,16 @@ import pytest
 
 from rowlock import App
 from rowlock.store.workers import write_alive
-from rowlock.worker import liveness, process_name
+from rowlock.worker import liveness, this_process
 from support.databases import Database
 from support.live import Live
 from support.waiting import wait_until_async
 
 HOLDER = """
 import os, sys
-from rowlock.worker import liveness, process_name
+from rowlock.worker import liveness, this_process
 liveness.hold()
-name = process_name.name()
+name = this_process.name()
 if os.fork() == 0:
     print(name, flush=True)
 sys.stdin.read()
@@ -58,8 +58,8 @@ async def test_a_worker_with_a_hidden_pid_is_not_considered_dead(
     @live.jobs.job(max_attempts=1, timeout=30, name="pay")
     async def pay() -> None: ...
 
-    hidden = process_name.name_of(2**22 + 1, "hidden")  # not in /proc, as with hidepid=2
-    live.store.run(write_alive, hidden, "1.0", {"default": 1}, process_name.pid_namespace())
+    hidden = this_process.name_of(2**22 + 1, "hidden")  # not in /proc, as with hidepid=2
+    live.store.run(write_alive, hidden, "1.0", {"default": 1}, this_process.pid_namespace())
     async with live.worker():
         await wait_until_async(lambda: live.app.health()["loops"]["heartbeat"]["beat"])
         assert hidden in {worker.name for worker in await live.app.workers.alist()}

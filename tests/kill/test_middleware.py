@@ -103,7 +103,7 @@ def test_the_middleware_of_a_factory_runs_in_the_handler_process(kill_kit: Any, 
 def test_a_process_that_lacks_middleware_runs_no_handler(kill_kit: Any, engine: sa.Engine) -> None:
     after = """
     from contextlib import nullcontext
-    if not process_name.is_handler_process():
+    if not this_process.is_handler_process():
         app.middleware(nullcontext)
     """
     kit = kill_kit(WORK, after=after, job=JOB)

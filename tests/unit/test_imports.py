@@ -14,7 +14,7 @@ SHARED_WITH_WORKERS = """
     application attempts attempts.handler attempts.middleware attempts.states attempts.stray_tasks
     attempts.transactional clock connection_budget consumer fault_points feature findings lease_length lifespan
     monitoring monitoring.error_log monitoring.events monitoring.health monitoring.metrics monitoring.outage
-    process_name registry timeouts
+    this_process registry timeouts
 """
 """The modules of `worker/` that declarations, hooks and `app.jobs` need. None of them claims or settles a job."""
 

@@ -15,8 +15,8 @@ from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import Renewal
 from rowlock.types import Progress
 from rowlock.worker import fault_points
-from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.clock import monotonic
+from rowlock.worker.job_hooks import AttachmentBuffer
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
 from support.scripted import ScriptedDatabase, SlotsHarness
 from support.waiting import wait_until_async

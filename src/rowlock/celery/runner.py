@@ -22,7 +22,7 @@ from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.celery.worker_view import WorkerView, hostname
 from rowlock.worker.handler_processes.interrupt import interrupt_after
-from rowlock.worker.process_name import is_handler_process
+from rowlock.worker.this_process import is_handler_process
 
 
 class Runner:

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from rowlock.worker.forks import has_fork
-from rowlock.worker.process_name import pid_of
+from rowlock.worker.this_process import pid_of
 
 APP = "rowlock.demo.newsroom:app"
 ENDING_S = 5.0

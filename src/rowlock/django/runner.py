@@ -19,7 +19,7 @@ from rowlock.django.middleware import transaction_guard
 from rowlock.django.task_job import CallInfo, TaskJob, django_time
 from rowlock.model.settings.settings import Settings
 from rowlock.model.settlement import State
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from rowlock.worker.attempts.stray_tasks import current_context
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.events import Event
@@ -100,7 +100,7 @@ class TaskRunner:
                 enqueued_at=info.enqueued_at or ctx.run_at,
                 started_at=now,
                 last_attempted_at=now,
-                worker_ids=[process_name.name()],
+                worker_ids=[this_process.name()],
             )
         if self._finished:  # empty in a handler subprocess, where `on_event` would never remove the entry
             self._running[ctx.id, ctx.attempt] = result

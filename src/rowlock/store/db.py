@@ -17,8 +17,8 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.store import direct
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
-from rowlock.store.notify_throttle import NotifyThrottle
 from rowlock.store.types import SYSTEM, Backlogs, Clock
+from rowlock.store.wakeups import NotifyThrottle
 
 D = TypeVar("D", bound="SqlContext")
 P = ParamSpec("P")

@@ -15,7 +15,7 @@ from sqlalchemy.engine import URL, Connection
 
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.store.notify_throttle import NotifyThrottle
+from rowlock.store.wakeups import NotifyThrottle
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,13 +8,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.consumer import Consumer
 from rowlock.worker.feature import ServiceContext, features_of
-from rowlock.worker.job_hooks import JobHooks
+from rowlock.worker.job_hooks import AttachmentBuffer, JobHooks
 from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller

@@ -1,12 +1,63 @@
-"""The callbacks and services shared by a worker's jobs in one database."""
+"""The callbacks that a worker's jobs in one database share, and the buffer of their attachments.
+
+Attachments are buffered so that handlers never wait for the write.
+"""
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
+from rowlock.model.attachments import Attachment
+from rowlock.store.attachments import save_if_current
+from rowlock.store.feature import Attached
 from rowlock.store.types import Claimed
-from rowlock.worker.attachments import AttachmentBuffer
+from rowlock.worker.clock import monotonic
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+
+PACE_S = 0.95
+"""The minimum interval between writes.
+
+The buffer is checked once a second, so a full second could skip every other check.
+"""
+
+
+class AttachmentBuffer:
+    """The latest unwritten attachment of each attempt and feature. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting: dict[tuple[str, str], Attached] = {}
+        """The unwritten attachments, keyed by claim token and feature name."""
+        self._written_at = float("-inf")
+
+    def add(self, id: int, token: str, attachment: Attachment) -> None:
+        """Buffer an attachment. It replaces the attempt's previous one for the same feature."""
+        with self._lock:
+            self._waiting[token, attachment.feature] = Attached(id, token, attachment)
+
+    @property
+    def due(self) -> bool:
+        """Whether there is something to write, and the last write was a second ago."""
+        return bool(self._waiting) and monotonic() - self._written_at >= PACE_S
+
+    async def write(self, db: Database) -> None:
+        """Write the buffer. If that fails, keep the attachments that have not been replaced meanwhile."""
+        with self._lock:
+            taken, self._waiting = self._waiting, {}
+        if not taken:
+            return
+        self._written_at = monotonic()
+        try:
+            await db.arun(save_if_current, list(taken.values()))
+        except BaseException:
+            with self._lock:
+                self._waiting = taken | self._waiting
+            raise
 
 
 @dataclass(frozen=True, slots=True)

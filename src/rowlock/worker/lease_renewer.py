@@ -27,8 +27,8 @@ from rowlock.worker.timeouts import end_all
 if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import LeaseSource
-    from rowlock.worker.attachments import AttachmentBuffer
     from rowlock.worker.attempts.attempt import Attempt
+    from rowlock.worker.job_hooks import AttachmentBuffer
     from rowlock.worker.resources import WorkerResources
 
 T = TypeVar("T")

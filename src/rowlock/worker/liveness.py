@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from rowlock.store.sessions.file_lock import try_lock
-from rowlock.worker import forks, process_name
+from rowlock.worker import forks, this_process
 
 STALE_S = 86_400
 """How long a dead process's lock file is kept, so that the workers of all its databases can see the file."""
@@ -28,7 +28,7 @@ _LOCKED = b"locked"
 def hold() -> None:
     """Lock this process's file, or touch it so that temp cleaners keep it. On failure, lease expiry still works."""
     with suppress(OSError):
-        path = _path(process_name.name())
+        path = _path(this_process.name())
         if path.exists():
             os.utime(path)
             return
@@ -49,7 +49,7 @@ def hold() -> None:
 
 def is_dead(name: str) -> bool:
     """Return whether the process with this name is certainly dead."""
-    if name == process_name.name():  # some file systems grant a process its own lock again
+    if name == this_process.name():  # some file systems grant a process its own lock again
         return False
     try:
         with _path(name).open("r+b", buffering=0) as file:

@@ -27,7 +27,7 @@ from rowlock.model.settlement import (
 from rowlock.store.admin.runnable import Known
 from rowlock.store.database import Database
 from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.feature import consumed_tables
@@ -218,7 +218,7 @@ class JobRegistry:
     def _source(self, queue: str, versions: Iterable[tuple[str, str]]) -> Source:
         claimed = (version for version in versions if version[0] in self.claimed_names)
         lease_ms = {version: round(self.specs[version].lease_s * 1000) for version in claimed}
-        return Source(queue, VersionSet(lease_ms), process_name.name(), whole_ms(LEASE_MARGIN), self._given_leases)
+        return Source(queue, VersionSet(lease_ms), this_process.name(), whole_ms(LEASE_MARGIN), self._given_leases)
 
 
 def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:

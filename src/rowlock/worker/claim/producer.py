@@ -6,9 +6,9 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.suspects import Admit
-from rowlock.store.notify_throttle import BURST_GAP_S, GAP_S
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed
+from rowlock.store.wakeups import BURST_GAP_S, GAP_S
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import MIN_POLL_S, Service, adaptive_interval
 from rowlock.worker.clock import monotonic

@@ -30,7 +30,7 @@ from rowlock.model.error_text import class_paths, full_summary, location
 from rowlock.model.group_registry import registered_groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from rowlock.worker.app_reference import AppReference
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, middleware
@@ -38,7 +38,7 @@ from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
 from rowlock.worker.handler_processes.interrupt import interrupt_after
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
-from rowlock.worker.memory import memory_mb
+from rowlock.worker.this_process import memory_mb
 
 GUARD_S = 2.0
 """How long to wait for the guard process after the worker exits, before killing this process group."""
@@ -49,7 +49,7 @@ PLAIN = (str, int, float, bool, type(None))
 def main(number: int) -> None:
     """Handle the worker's requests on this socket until the worker disconnects."""
     worker = socket.socket(fileno=number)
-    process_name.mark_handler_process()
+    this_process.mark_handler_process()
     printed: Any = sys.stdout
     with suppress(AttributeError):  # don't lose buffered output if the process is killed
         printed.reconfigure(line_buffering=True)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.store.jobs.rescue import free
 from rowlock.store.workers import in_namespace, write_alive, write_end
-from rowlock.worker import liveness, process_name
+from rowlock.worker import liveness, this_process
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
@@ -46,12 +46,12 @@ class HeartbeatWriter(Service):
 
     async def _write(self) -> None:
         liveness.hold()
-        pid_namespace = process_name.pid_namespace()
-        await self.query(self.db.arun(write_alive, process_name.name(), VERSION, self._queues, pid_namespace))
+        pid_namespace = this_process.pid_namespace()
+        await self.query(self.db.arun(write_alive, this_process.name(), VERSION, self._queues, pid_namespace))
         local_workers = await self.query(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
         if gone := [name for name in local_workers if liveness.is_dead(name)]:
             await self.query(self.db.arun(free, gone))
 
     async def leave(self) -> None:
         """Record this worker's exit."""
-        await self.db.arun(write_end, [process_name.name()])
+        await self.db.arun(write_end, [this_process.name()])

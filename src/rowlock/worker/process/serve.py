@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Gen
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.monitoring.health import HealthReport, LoopReport, Status
@@ -282,7 +282,7 @@ class _Live:
             self.supervisor.report(reporter, host, port)
         else:
             self.endpoint = Endpoint(
-                host, port, answers(lambda counts: ({process_name.name(): reporter.report(with_backlog=counts)}, {}))
+                host, port, answers(lambda counts: ({this_process.name(): reporter.report(with_backlog=counts)}, {}))
             )
         try:
             yield

@@ -18,7 +18,7 @@ from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.targets import given_engines
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
 from rowlock.worker.forks import has_fork
@@ -159,7 +159,7 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
 
 def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:
     """Run the checks that need no database, and return an unstarted worker. Raises `StartRefused`."""
-    if process_name.is_handler_process():
+    if this_process.is_handler_process():
         raise StartRefused(
             'a process for executor="process" has imported this program, and that started a worker; start the worker '
             'under `if __name__ == "__main__":`'

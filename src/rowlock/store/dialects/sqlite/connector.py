@@ -13,8 +13,8 @@ from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.sqlite import file
-from rowlock.store.dialects.sqlite import invalid_text as texts
 from rowlock.store.dialects.sqlite import queries as sql
+from rowlock.store.dialects.sqlite.file import escaped_text
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -63,7 +63,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
             cursor.execute("PRAGMA synchronous = FULL")
             # Enforce foreign keys as the other databases do, so that retention leaves no orphaned rows (N3).
             cursor.execute("PRAGMA foreign_keys = ON")
-            cursor.connection.text_factory = texts.shown
+            cursor.connection.text_factory = escaped_text
             self.add_functions(cursor)
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:

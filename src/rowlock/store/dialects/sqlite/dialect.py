@@ -18,9 +18,9 @@ from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.dialects.sqlite.catalog import SQLiteCatalog
 from rowlock.store.dialects.sqlite.connector import SQLiteConnector
-from rowlock.store.dialects.sqlite.data_version import DataVersion
 from rowlock.store.dialects.sqlite.enqueue import SQLiteEnqueue
 from rowlock.store.dialects.sqlite.errors import SQLiteErrors
+from rowlock.store.dialects.sqlite.file import DataVersion
 from rowlock.store.dialects.time_columns import SQLiteTimeColumns, TimeColumns
 from rowlock.store.types import (
     PARAMETERS,

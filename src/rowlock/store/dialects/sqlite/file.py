@@ -1,9 +1,10 @@
-"""Diagnose an SQLite file that can't be opened, and enable WAL mode."""
+"""An SQLite file: diagnose why it can't be opened, enable WAL mode, detect others' commits, and read its text."""
 
 from __future__ import annotations
 
 import os
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Any
@@ -66,3 +67,33 @@ def write_ahead(cursor: Any, wait_ms: int) -> object:
             if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or monotonic() > until:
                 raise
             sleep(0.01)
+
+
+class DataVersion:
+    """A connection that polls `PRAGMA data_version`. It detects commits, but not what they changed."""
+
+    socket: int | None = None
+    longest_pause_s = 0.02
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._version = self._read()
+
+    def poll(self) -> tuple[()] | None:
+        before, self._version = self._version, self._read()
+        return () if self._version == before else None
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def _read(self) -> int:
+        with closing(self._connection.execute("PRAGMA data_version")) as cursor:  # an open cursor keeps its snapshot
+            return cursor.fetchone()[0]
+
+
+def escaped_text(value: bytes) -> str:
+    """Return a stored text, with bytes that aren't UTF-8 escaped.
+
+    SQLite stores any bytes as text. An invalid value must fail only its own job, not the whole query that reads it.
+    """
+    return value.decode("utf-8", "backslashreplace")

@@ -22,7 +22,7 @@ from select import select
 from time import monotonic
 
 from rowlock.errors import StartRefused
-from rowlock.worker import process_name
+from rowlock.worker import this_process
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
@@ -92,7 +92,7 @@ class Process:
             # Use a new session, so that its subprocesses can be killed as a group.
             self._process = subprocess.Popen(  # noqa: S603 - the same command, by the same user
                 command,
-                env=environ | {VARIABLE: json.dumps(config), process_name.VARIABLE: id},
+                env=environ | {VARIABLE: json.dumps(config), this_process.VARIABLE: id},
                 pass_fds=[theirs.fileno()],
                 start_new_session=not keeps_terminal,
             )
@@ -106,7 +106,7 @@ class Process:
         self.reads_backlog = False
         """Whether this process reports the queue sizes for `/metrics`."""
         self.pid = self._process.pid
-        self.name = process_name.name_of(self.pid, id)
+        self.name = this_process.name_of(self.pid, id)
 
     def apply_message(self, line: str) -> None:
         """Update the state from a line that the process has sent."""

@@ -1,10 +1,11 @@
-"""The unique name of a worker process, as stored in `claimed_by` and shown to operators."""
+"""This process: its unique name, as stored in `claimed_by` and shown to operators, and its memory."""
 
 from __future__ import annotations
 
 import os
 import secrets
 import socket
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -55,3 +56,17 @@ def pid_namespace() -> str:
 def _id() -> str:
     """Return the id that a supervisor has given this process, or else a new one."""
     return os.environ.pop(VARIABLE, None) or secrets.token_hex(4)  # subprocesses must not inherit the variable
+
+
+def memory_mb() -> float:
+    """Return the resident set size in MB. Without /proc, as on macOS, return its peak."""
+    try:
+        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
+    except (FileNotFoundError, PermissionError):
+        import resource
+
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak / (2**20 if sys.platform == "darwin" else 2**10)
+    except OSError:  # no file descriptor is free at the moment
+        return 0.0
+    return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
