@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.audit import Audit
+from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
-from rowlock.admin.records import StoredJobs
 from rowlock.admin.schema_failures import SchemaFailures
 from rowlock.admin.status import MAX_WAIT, Status, astatus, status
 from rowlock.admin.workers import Workers

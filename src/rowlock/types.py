@@ -2,9 +2,9 @@
 
 from rowlock.admin.audit import Audit
 from rowlock.admin.filters import ActionOptions, ChangeOptions, JobFilter
+from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import LimitInfo, Limits
 from rowlock.admin.queues import QueueInfo, Queues
-from rowlock.admin.records import StoredJobs
 from rowlock.admin.status import DatabaseStatus, Status
 from rowlock.admin.workers import Workers
 from rowlock.declare.group import JobOptions

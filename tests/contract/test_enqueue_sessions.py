@@ -15,7 +15,7 @@ from rowlock import App, JobGroup
 from rowlock.errors import EnqueueValueError, TransactionConflict, UnsupportedDatabase
 from rowlock.store.admin import records
 from rowlock.store.dialects.mysql import server
-from rowlock.store.types import Clock, Row
+from rowlock.store.types import Clock, NewJob
 from support.databases import Database
 from support.jobtable import statements
 
@@ -295,7 +295,7 @@ def test_ids_are_correct_despite_concurrent_inserts(app_factory: Any, engine: sa
                     " VALUES ('theirs', 'f', 'null', 1, 1, 'their-nonce')"
                 )
 
-    mine = [Row("j", "f", "null", f"k{n}", "default", 1, None, None, 1, 1, None, f"nonce-{n}") for n in range(3)]
+    mine = [NewJob("j", "f", "null", f"k{n}", "default", 1, None, None, 1, 1, None, f"nonce-{n}") for n in range(3)]
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
         sa.event.listen(conn, "before_cursor_execute", between)
         made = db.dialect.enqueue.insert(conn, db, mine)

@@ -379,7 +379,7 @@ MUTANTS: list[Mutant] = [
         "debounce: a late commit loses to a merged call",
         ("postgresql",),
         DEBOUNCE,
-        (Change(f"{FEATURES}/debounce/merge.py", "(row.status == Status.NEW, ", "(0, "),),
+        (Change(f"{FEATURES}/debounce/merge.py", "(row.status == CallStatus.NEW, ", "(0, "),),
     ),
     Mutant(
         "debounce: older arguments replace those of a new job",

@@ -251,7 +251,7 @@ def test_concurrent_rescuers_rescue_a_job_once(jobs: JobTable) -> None:
 
         moved = [record for part in in_threads(*(lambda db=db: run(db) for db in rescuers)) for record in part]
         kinds = Counter((type(record).__name__, record.id) for record in moved)
-        assert kinds.pop(("Rescued", hold.id)) == 1
+        assert kinds.pop(("MovedJob", hold.id)) == 1
         assert sum(kinds.values()) <= 1
         row = jobs.row(hold.id)
         assert (row.state, row.attempt) in {("pending", 1), ("running", 2)}

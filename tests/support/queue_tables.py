@@ -33,7 +33,7 @@ from rowlock.model.settlement import End, Returned, Settlement
 from rowlock.store.database import Database as Store
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, Rescued, SettleResult
+from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, MovedJob, SettleResult
 from support.live import Live
 from support.waiting import BOUND, wait_until_async
 
@@ -269,7 +269,7 @@ class Hand:
             on_decode_error=subscription.on_decode_error,
         )
 
-    def set_aside(self, limit: int = 200) -> list[Rescued]:
+    def set_aside(self, limit: int = 200) -> list[MovedJob]:
         if self._held is not None:
             return self._held.fail_exhausted(limit)
         return self.db.run(_call, self.form.fail_exhausted, limit)

@@ -60,7 +60,7 @@ def register(db: Database, app: App, start: datetime | None = None) -> None:
     db.run(changes.register, app._schedules.in_database("default"), start=start)
 
 
-def rows(db: Database) -> dict[str, sql.Row]:
+def rows(db: Database) -> dict[str, sql.ScheduleRow]:
     return {row.name: row for row in db.run(lambda conn, _db: sql.page(conn, None, None, None))}
 
 

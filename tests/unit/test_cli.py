@@ -15,7 +15,7 @@ from typing import Any, get_args
 import pytest
 import sqlalchemy as sa
 
-from rowlock.cli import output, records
+from rowlock.cli import jobs, output
 from rowlock.cli.audit import Actions
 from rowlock.cli.failing import CommandError
 from rowlock.cli.lookup import VARIABLE
@@ -455,13 +455,13 @@ def test_uvloop_that_is_not_there_is_refused_with_its_fix(cli: Cli, monkeypatch:
     ("text", "seconds"), [("90", 90), ("90s", 90), ("15m", 900), ("12h", 43_200), ("7d", 604_800), ("2 w", 1_209_600)]
 )
 def test_a_duration_is_a_number_and_a_unit(text: str, seconds: int) -> None:
-    assert records.age(text) == timedelta(seconds=seconds)
+    assert jobs.age(text) == timedelta(seconds=seconds)
 
 
 @pytest.mark.parametrize("text", ["", "h", "1,5h", "-1h", "1 hour", "999999999999y", "٣h"])
 def test_an_invalid_duration_is_refused_by_option_name(text: str) -> None:
     with pytest.raises(CommandError, match="--older-than is"):
-        records.age(text)
+        jobs.age(text)
 
 
 def test_the_audit_can_be_asked_for_each_action() -> None:

@@ -10,9 +10,9 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
+from rowlock.cli.jobs import After, Limit
 from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.cli.records import After, Limit
 
 Actions = Literal[
     "replay",

@@ -10,9 +10,9 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
+from rowlock.cli.jobs import MAX_BIGINT, cell
 from rowlock.cli.lookup import application_for, program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.cli.records import MAX_BIGINT, cell
 from rowlock.model.problems import command_hint
 
 if TYPE_CHECKING:

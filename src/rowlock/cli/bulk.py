@@ -14,9 +14,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
-from rowlock.cli.lookup import application_for
-from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.records import (
+from rowlock.cli.jobs import (
     MAX_BIGINT,
     Batch,
     Error,
@@ -33,6 +31,8 @@ from rowlock.cli.records import (
     age,
     note_unknown,
 )
+from rowlock.cli.lookup import application_for
+from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.model.validation import counted
 
 if TYPE_CHECKING:

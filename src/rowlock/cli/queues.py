@@ -10,9 +10,9 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
+from rowlock.cli.jobs import count_as_json
 from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.records import count_as_json
 
 if TYPE_CHECKING:
     from rowlock.admin.queues import QueueInfo

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from rowlock.cli import batches, bulk, celery, limits, queues, records, schedules
+from rowlock.cli import batches, bulk, celery, jobs, limits, queues, schedules
 from rowlock.cli.audit import audit
 from rowlock.cli.check import check
 from rowlock.cli.demo import demo
@@ -56,10 +56,10 @@ root = _tree(
 root.add_typer(
     _tree(
         "Inspect jobs, and replay, cancel or purge them.",
-        list=records.list_,
-        show=records.show,
-        counts=records.counts,
-        explain=records.explain,
+        list=jobs.list_,
+        show=jobs.show,
+        counts=jobs.counts,
+        explain=jobs.explain,
         replay=bulk.replay,
         purge=bulk.purge,
         cancel=bulk.cancel,

@@ -237,7 +237,7 @@ def claim_order(record: Candidate | Claimed) -> tuple[int, Any, int]:
     return record.priority, record.run_at, record.id
 
 
-class Row(NamedTuple):
+class NewJob(NamedTuple):
     """A job row to insert. The random `nonce` lets an enqueue recognise its own rows.
 
     Without `run_at` and `delay_ms`, the job is due now. A past `run_at` is replaced by now unless `exact` is set. All
@@ -427,7 +427,7 @@ class Peek(NamedTuple):
     """Whether any due job has a lock or a limit."""
 
 
-class Rescued(NamedTuple):
+class MovedJob(NamedTuple):
     """A job whose state was changed by a maintenance service, with its new state."""
 
     id: int

@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import URL
 
+from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
-from rowlock.admin.records import StoredJobs
 from rowlock.app import App
 from rowlock.databases import in_current_schema, pick
 from rowlock.errors import DeclarationError, KitError, KitValueError, MissingDriver

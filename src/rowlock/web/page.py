@@ -13,9 +13,9 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from rowlock.admin.audit import Audit
+from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues, table_queues
-from rowlock.admin.records import StoredJobs
 from rowlock.admin.workers import Workers
 from rowlock.databases import pick
 from rowlock.features.schedules.operations import Schedules

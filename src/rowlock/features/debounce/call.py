@@ -11,7 +11,7 @@ import msgspec
 from rowlock.model.enqueue_options import EnqueueRequest
 
 
-class Status(StrEnum):
+class CallStatus(StrEnum):
     """What a row of `rowlock_debounce` is, and what its `job_id` means."""
 
     NEW = "new"

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.debounce import sql
-from rowlock.features.debounce.call import Status
+from rowlock.features.debounce.call import CallStatus
 from rowlock.store.connection_events import listen
 from rowlock.store.db import SqlContext
 from rowlock.store.qualify import qualifying
@@ -32,7 +32,7 @@ def mark_at_commit(conn: Connection, db: SqlContext, calls: Sequence[Mapping[str
         _markers[conn] = {}
         listen(conn, "commit", _before_commit)
         listen(conn, "rollback", _forget)
-    marker = {"status": Status.COMMIT.value, "request": None, "job_id": None}
+    marker = {"status": CallStatus.COMMIT.value, "request": None, "job_id": None}
     _markers[conn].setdefault(db, deque(maxlen=MAX_MARKERS)).extend({**call, **marker} for call in calls)
 
 

@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueValueError
 from rowlock.features.debounce import sql
-from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.features.debounce.commit_order import mark_at_commit
 from rowlock.features.debounce.merge import Merge
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
@@ -69,7 +69,7 @@ class AppendCalls:
         return {
             "key_hash": sql.key_hash(call.key),
             "job_names": json.dumps(call.names),
-            "status": Status.NEW.value,
+            "status": CallStatus.NEW.value,
             "token": secrets.token_hex(16),
             "request": call.encode(),
             "job_id": enqueued.id if enqueued.created else None,

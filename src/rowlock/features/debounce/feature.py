@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.debounce import sql
-from rowlock.features.debounce.call import Status
+from rowlock.features.debounce.call import CallStatus
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import applied_to, last_call
 from rowlock.model.settlement import State
@@ -55,6 +55,6 @@ class DebounceFeature(Feature):
             if job.wait_key not in {sql.HELD, sql.HELD_AGAIN}:
                 return None
             return "it is debounced, so another enqueue of its key can postpone it", {"debounced": True}
-        if job.claimed_at is not None or last.status == Status.SUCCESSOR:
+        if job.claimed_at is not None or last.status == CallStatus.SUCCESSOR:
             return "a debounced successor with newer arguments runs after it has ended", {"successor": True}
         return "it is debounced, and a worker will give it the arguments and time of a newer call", {"debounced": True}

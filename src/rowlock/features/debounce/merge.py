@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce import sql
-from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import Enqueued
@@ -34,7 +34,7 @@ class _Burst(NamedTuple):
     @property
     def first_at(self) -> datetime:
         """The time of the earliest call that hasn't been applied to a job yet."""
-        waiting = (row for row in self.rows if row.status != Status.COMMIT and applied_to(row) is None)
+        waiting = (row for row in self.rows if row.status != CallStatus.COMMIT and applied_to(row) is None)
         return min(row.created_at for row in (self.last, *waiting))
 
 
@@ -123,7 +123,7 @@ class Merge:
         elif active is None:
             self._enqueue(burst)
         else:
-            self._keep(burst, Status.SUCCESSOR, active.id, None)
+            self._keep(burst, CallStatus.SUCCESSOR, active.id, None)
 
     def _enqueue(self, burst: _Burst) -> None:
         conn, db, call = self._conn, self._db, burst.call
@@ -152,10 +152,10 @@ class Merge:
             self.queues.add(request.queue)
             self._discard(burst.rows)
         else:
-            self._keep(burst, Status.APPLIED, job_id, due_at)
+            self._keep(burst, CallStatus.APPLIED, job_id, due_at)
         sql.update_job(self._conn, job_id, values)
 
-    def _keep(self, burst: _Burst, status: Status, job_id: int, check_at: datetime | None) -> None:
+    def _keep(self, burst: _Burst, status: CallStatus, job_id: int, check_at: datetime | None) -> None:
         sql.update_row(self._conn, burst.last.id, status, job_id, burst.first_at, check_at)
         self.merged.add(burst.last.id)
         self._discard(row for row in burst.rows if row is not burst.last)
@@ -175,15 +175,15 @@ def merge_all(conn: Connection, db: SqlContext) -> None:
 
 def applied_to(row: Any) -> int | None:
     """Return the id of the job that has got this call's arguments, if there is one."""
-    return None if row.status == Status.SUCCESSOR else row.job_id
+    return None if row.status == CallStatus.SUCCESSOR else row.job_id
 
 
 def last_call(rows: Sequence[Any]) -> Any:
     """Return the row of the call that was committed last, or None if there are only markers."""
-    commits = {row.token: row.id for row in rows if row.status == Status.COMMIT}
-    calls = (row for row in rows if row.status != Status.COMMIT)
+    commits = {row.token: row.id for row in rows if row.status == CallStatus.COMMIT}
+    calls = (row for row in rows if row.status != CallStatus.COMMIT)
     # NEW calls sort last whatever their ids, because they committed after the other calls were merged.
-    return max(calls, key=lambda row: (row.status == Status.NEW, commits.get(row.token, row.id)), default=None)
+    return max(calls, key=lambda row: (row.status == CallStatus.NEW, commits.get(row.token, row.id)), default=None)
 
 
 def _by_job_and_key(rows: Sequence[tuple[Any, tuple[str, ...]]]) -> Iterable[list[int]]:

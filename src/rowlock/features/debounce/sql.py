@@ -10,7 +10,7 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.store import schema
@@ -52,7 +52,7 @@ def _chunks(values: Collection[T]) -> Iterator[list[T]]:
 
 
 def _job_names(row: Any) -> tuple[str, ...]:
-    Status(row.status)
+    CallStatus(row.status)
     return msgspec.json.decode(row.job_names, type=Annotated[tuple[str, ...], msgspec.Meta(min_length=1)])
 
 
@@ -70,7 +70,7 @@ _c = schema.debounce.c
 _OLDEST = select(schema.debounce).order_by(_c.check_at)
 _NAMES = RowFormat(_c.id, _job_names, _OLDEST)
 _CALLS = RowFormat(_c.id, _call, _OLDEST)
-ROW_FORMAT = RowFormat(_c.id, lambda row: _job_names(row) if row.status == Status.COMMIT else _call(row), _OLDEST)
+ROW_FORMAT = RowFormat(_c.id, lambda row: _job_names(row) if row.status == CallStatus.COMMIT else _call(row), _OLDEST)
 
 
 def with_job_names(db: SqlContext, rows: Iterable[Any]) -> list[tuple[Any, tuple[str, ...]]]:
@@ -100,7 +100,7 @@ UNION ALL
 SELECT * FROM (
   SELECT d.id, d.key_hash, d.job_id, d.check_at, {_HAS_PREDECESSOR} AS waits
     FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_status")}
-   WHERE d.status = '{Status.SUCCESSOR}' AND d.job_id > :after_job
+   WHERE d.status = '{CallStatus.SUCCESSOR}' AND d.job_id > :after_job
    ORDER BY d.job_id LIMIT {SUCCESSORS_PAGE}) successor"""
     return fetch(conn, text(statement).columns(check_at=Instant), {"after_job": after_job})
 
@@ -108,7 +108,7 @@ SELECT * FROM (
 def keys_after(conn: Connection, db: SqlContext, job_ids: Collection[int]) -> set[str]:
     """Return the key hashes of these jobs' successors."""
     c = schema.debounce.c
-    successors = select(c.key_hash).where(c.status == Status.SUCCESSOR.value)
+    successors = select(c.key_hash).where(c.status == CallStatus.SUCCESSOR.value)
     return {row.key_hash for part in _chunks(job_ids) for row in fetch(conn, successors.where(c.job_id.in_(part)))}
 
 
@@ -123,7 +123,7 @@ def count_calls(conn: Connection, db: SqlContext) -> int:
     statement = f"""
 SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.job_id
  WHERE (d.check_at IS NULL OR d.check_at <= {db.dialect.scan_now(db)})
-   AND NOT (d.status = '{Status.SUCCESSOR}' AND coalesce(t.state, '') = 'pending'
+   AND NOT (d.status = '{CallStatus.SUCCESSOR}' AND coalesce(t.state, '') = 'pending'
             AND t.run_at > {db.dialect.scan_now(db)})"""
     return conn.execute(text(statement), db.now_params()).scalar_one()
 
@@ -131,7 +131,7 @@ SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.job_
 def new_keys(conn: Connection) -> set[str]:
     """Return the key hashes of the calls that aren't merged yet."""
     c = schema.debounce.c
-    return {row.key_hash for row in fetch(conn, select(c.key_hash).where(c.status == Status.NEW.value))}
+    return {row.key_hash for row in fetch(conn, select(c.key_hash).where(c.status == CallStatus.NEW.value))}
 
 
 def rows_of(conn: Connection, key_hashes: Collection[str]) -> list[Any]:
@@ -160,7 +160,7 @@ def calls_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int
 
 
 def update_row(
-    conn: Connection, id: int, status: Status, job_id: int, first_at: datetime, check_at: datetime | None
+    conn: Connection, id: int, status: CallStatus, job_id: int, first_at: datetime, check_at: datetime | None
 ) -> None:
     """Mark a locked call as merged. `first_at` is the time of the first call that it replaces."""
     values = {"status": status.value, "job_id": job_id, "created_at": first_at, "check_at": check_at}

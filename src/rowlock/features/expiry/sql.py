@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.types import Rescued, uncached
+from rowlock.store.types import MovedJob, uncached
 from rowlock.store.utc_datetime import Instant
 
 PAGE = 200
@@ -21,7 +21,7 @@ PAGE = 200
 class ExpiredPage(NamedTuple):
     """The result of one `cancel_expired`."""
 
-    cancelled: list[Rescued]
+    cancelled: list[MovedJob]
     locked: int
     """The number of jobs that were skipped, because another transaction was changing them."""
     wait_s: float
@@ -49,7 +49,7 @@ SELECT id, expires_at FROM rowlock_job {db.dialect.force_index("rowlock_job_expi
     return ExpiredPage(cancelled, len(ids) - len(cancelled), next(waits, 0.0 if len(rows) == PAGE else math.inf))
 
 
-def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> list[Rescued]:
+def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> list[MovedJob]:
     dialect, params = db.dialect, {"now": db.dialect.to_db(now)}
     # Check again while locking: a job may have been claimed, or been given a later expiry time.
     jobs = dialect.select_jobs("id, job, queue, attempt", ids, "pending")
@@ -61,4 +61,4 @@ def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> 
                 " error_class = NULL, error_summary = NULL"
             )
             conn.execute(uncached(dialect.update_jobs(cancel, [row.id for row in rows])), params)
-    return [Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.EXPIRED) for row in rows]
+    return [MovedJob(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.EXPIRED) for row in rows]

@@ -28,13 +28,13 @@ from rowlock.worker.settler import Settler
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.handler import RowRegistry
     from rowlock.features.queue_tables.sql.local_keys import LocalKeys
-    from rowlock.store.types import Rescued
+    from rowlock.store.types import MovedJob
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.claim.transaction_slots import TransactionSlots
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.resources import WorkerResources
 
-FailExhausted = Callable[[int], Awaitable["list[Rescued]"]]
+FailExhausted = Callable[[int], Awaitable["list[MovedJob]"]]
 """A function that dead-letters exhausted rows, up to a given limit, and returns the moved rows."""
 MAX_EXHAUSTED = 200
 MAX_PAUSE_S = 5.0
@@ -98,7 +98,7 @@ class SubscriptionWorker:
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
         leases = LeaseClaimer(slots, self._claiming, source, self._skip)
 
-        async def fail_exhausted(limit: int) -> list[Rescued]:
+        async def fail_exhausted(limit: int) -> list[MovedJob]:
             return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
 
         return slots, leases if writer is None else WriterClaimer(slots, leases, writer), fail_exhausted

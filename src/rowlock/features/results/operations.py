@@ -9,7 +9,7 @@ from contextvars import copy_context
 from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
-from rowlock.admin.records import StoredJobs
+from rowlock.admin.jobs import StoredJobs
 from rowlock.databases import in_current_schema
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
 from rowlock.features.results.poller import ResultPoller

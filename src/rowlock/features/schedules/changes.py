@@ -15,7 +15,7 @@ from rowlock.features.schedules.catch_up import plan, with_backlog
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.resolver import is_changed, is_name_taken, rows_of
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
-from rowlock.features.schedules.sql import Fault, Row
+from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.store.admin import audit
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
@@ -44,14 +44,14 @@ def _fill(conn: Connection, db: Database, definition: Definition, start: datetim
     sql.update(conn, [sql.id_of(name)], _columns(db, definition) | values | inherited)
 
 
-def _due(schedule: Schedule, row: Row, until: datetime) -> Sequence[datetime]:
+def _due(schedule: Schedule, row: ScheduleRow, until: datetime) -> Sequence[datetime]:
     """Return the runs that a row owes up to a time."""
     return with_backlog(schedule, row.backlog_times, plan(schedule, row.cursor_at, until, MAX_BACKLOG)).times[
         :MAX_BACKLOG
     ]
 
 
-def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Sequence[Row]) -> None:
+def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Sequence[ScheduleRow]) -> None:
     """Fill a new name's row from the rows of its earlier names."""
     row = sql.furthest(aliases)
     inherited = {name: getattr(row, name) for name in ("timing", "backlog", "last_run_at", "recent_ids")}
@@ -61,7 +61,9 @@ def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Se
     _fill(conn, db, definition, row.cursor_at, max_job_id=row.last_id, **inherited)
 
 
-def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequence[Row], *, catch_up: bool) -> None:
+def _redefine(
+    conn: Connection, db: Database, definition: Definition, rows: Sequence[ScheduleRow], *, catch_up: bool
+) -> None:
     """Replace a definition. New times apply from now on. With `catch_up`, runs that are already due are kept."""
     row, now = sql.furthest(rows), database_now(conn, db)
     old, paused = decode_schedule(row.timing), any(each.paused_at for each in rows)
@@ -167,7 +169,7 @@ def _refresh(conn: Connection, db: Database, definition: Definition) -> None:
             sql.update(conn, [row.id for row in rows], _columns(db, definition))
 
 
-def skip(conn: Connection, row: Row, since: datetime, now: datetime) -> bool:
+def skip(conn: Connection, row: ScheduleRow, since: datetime, now: datetime) -> bool:
     """Skip the runs after `since` of a schedule that nobody declares. Return False if its times are unreadable.
 
     Runs before `since` fell into a downtime. They wait in the backlog, in case the schedule is declared again.
@@ -218,7 +220,7 @@ def forget(conn: Connection, db: Database, name: str, by: str | None) -> None:
 # --- both kinds ------------------------------------------------------------------------------------------------
 
 
-def set_paused(conn: Connection, db: Database, rows: Sequence[Row], *, paused: bool) -> bool:
+def set_paused(conn: Connection, db: Database, rows: Sequence[ScheduleRow], *, paused: bool) -> bool:
     """Pause or resume a schedule whose rows are locked. Return False if it is in that state already."""
     if any(row.paused_at for row in rows) is paused:
         return False

@@ -22,7 +22,7 @@ from rowlock.features.schedules import changes, heartbeats, sql
 from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
-from rowlock.features.schedules.sql import Advance, Fault, Position, Row
+from rowlock.features.schedules.sql import Advance, Fault, Position, ScheduleRow
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.store import payload_schemas
@@ -57,8 +57,8 @@ class Dispatched:
     """The number of runs that `catch_up` or `expires` skipped, by schedule."""
     overlapped: dict[str, int] = field(default_factory=dict[str, int])
     """The number of runs that `overlap` skipped, by schedule."""
-    unresolved: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
-    suspended: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
+    unresolved: list[tuple[ScheduleRow, Fault]] = field(default_factory=list[tuple[ScheduleRow, Fault]])
+    suspended: list[tuple[ScheduleRow, Fault]] = field(default_factory=list[tuple[ScheduleRow, Fault]])
     undeclared: list[str] = field(default_factory=list[str])
     """The schedules whose runs were skipped, because no worker declares them."""
     advanced: bool = False
@@ -67,7 +67,7 @@ class Dispatched:
 
 
 class _Due(NamedTuple):
-    row: Row
+    row: ScheduleRow
     ids: list[str]
     """The row's id, and those of its aliases."""
     call: Call
@@ -123,11 +123,11 @@ class Dispatcher:
         return result
 
     def _plan(
-        self, conn: Connection, db: Database, rows: Sequence[Row], now: datetime
-    ) -> tuple[list[_Due], list[tuple[Row, Fault]], Row | None]:
+        self, conn: Connection, db: Database, rows: Sequence[ScheduleRow], now: datetime
+    ) -> tuple[list[_Due], list[tuple[ScheduleRow, Fault]], ScheduleRow | None]:
         """Return the due runs, the rows that can't run here, and the last row if `MAX_JOBS` was reached."""
         due: dict[str, _Due] = {}
-        unresolved: list[tuple[Row, Fault]] = []
+        unresolved: list[tuple[ScheduleRow, Fault]] = []
         plans: dict[tuple[str, datetime | None], Plan] = {}
         jobs = 0
         for locked in rows:
@@ -155,7 +155,7 @@ class Dispatcher:
                 return list(due.values()), unresolved, locked
         return list(due.values()), unresolved, None
 
-    def _with_aliases(self, conn: Connection, db: Database, row: Row) -> list[Row]:
+    def _with_aliases(self, conn: Connection, db: Database, row: ScheduleRow) -> list[ScheduleRow]:
         """Lock a declared schedule's row and alias rows. Return [] if any is locked, unreadable or has other times."""
         definition = self._resolver.by_name[row.name]
         if len(definition.names) == 1:
@@ -181,7 +181,7 @@ class Dispatcher:
                 advances += [Advance(id, cursor, next_at, times[-1] if times else None, recent) for id in ids]
         sql.advance(conn, db, advances)
 
-    def _skip_undeclared(self, conn: Connection, rows: Sequence[Row], now: datetime) -> list[str]:
+    def _skip_undeclared(self, conn: Connection, rows: Sequence[ScheduleRow], now: datetime) -> list[str]:
         """Skip the runs of schedules whose job this worker runs, and that no live worker declares. Return the names."""
         rows = [
             row
@@ -195,8 +195,8 @@ class Dispatcher:
         return [row.name for row in gone if changes.skip(conn, row, self.started_at or now, now)]
 
     def _suspend(
-        self, conn: Connection, unresolved: Sequence[tuple[Row, Fault]], now: datetime
-    ) -> list[tuple[Row, Fault]]:
+        self, conn: Connection, unresolved: Sequence[tuple[ScheduleRow, Fault]], now: datetime
+    ) -> list[tuple[ScheduleRow, Fault]]:
         """Suspend and return overdue schedules that no worker can run. Clearing `next_at` hides them from polls."""
         started_at = self.started_at or now
         overdue = [(row, why) for row, why in unresolved if now - max(row.next_at or now, started_at) > GRACE]
@@ -215,7 +215,9 @@ class Dispatcher:
         return suspended
 
 
-def _cached_plan(schedule: Schedule, row: Row, now: datetime, plans: dict[tuple[str, datetime | None], Plan]) -> Plan:
+def _cached_plan(
+    schedule: Schedule, row: ScheduleRow, now: datetime, plans: dict[tuple[str, datetime | None], Plan]
+) -> Plan:
     if row.backlog:
         return with_backlog(schedule, row.backlog_times, plan(schedule, row.cursor_at, now))
     if row.declared or row.next_at is None or not row.cursor_at < row.next_at <= now:

@@ -12,7 +12,7 @@ from typing_extensions import override
 from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import Definition, declared_schedules
 from rowlock.features.schedules.resolver import NAME_TAKEN, NAME_TAKEN_ADVICE, is_name_taken
-from rowlock.features.schedules.sql import ROW_FORMAT, Row
+from rowlock.features.schedules.sql import ROW_FORMAT, ScheduleRow
 from rowlock.model.problems import Problem
 from rowlock.store import schema
 from rowlock.store.database import Database
@@ -48,7 +48,7 @@ class SchedulesFeature(Feature):
         return [Scheduler(context)] if context.jobs else ()
 
 
-def _refusal(db: Database, own: Definition, rows: Sequence[Row]) -> str:
+def _refusal(db: Database, own: Definition, rows: Sequence[ScheduleRow]) -> str:
     accept = f"`rowlock schedules accept {shlex.quote(own.name)}`"
     if is_name_taken(rows):
         return f"{own.where}: in database {db.name!r}, {NAME_TAKEN}, so no worker starts; {NAME_TAKEN_ADVICE}: {accept}"

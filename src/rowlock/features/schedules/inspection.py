@@ -27,7 +27,7 @@ from rowlock.features.schedules.resolver import (
     rows_of,
 )
 from rowlock.features.schedules.schedule import decode_schedule
-from rowlock.features.schedules.sql import Fault, Row
+from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind, database_option
 from rowlock.model.settlement import State
@@ -119,7 +119,7 @@ def get(conn: Connection, db: Database, app: AppView, name: str) -> ScheduleInfo
 
 
 def _describe(
-    conn: Connection, db: Database, resolver: Resolver, names: Sequence[str], loaded: Mapping[str, Row]
+    conn: Connection, db: Database, resolver: Resolver, names: Sequence[str], loaded: Mapping[str, ScheduleRow]
 ) -> list[ScheduleInfo]:
     declared = {alias for name in names if name in resolver.by_name for alias in resolver.by_name[name].names}
     stored = {**loaded, **sql.read(conn, db, declared - loaded.keys())}
@@ -162,7 +162,7 @@ def _describe(
     return [info(name) for name in names]
 
 
-def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> tuple[ScheduleState, str | None]:
+def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRow]) -> tuple[ScheduleState, str | None]:
     if not rows:
         return ScheduleState.NEW, None
     if own and is_changed(own, rows):
@@ -182,7 +182,7 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> t
     return ScheduleState.PAUSED if any(each.paused_at for each in rows) else ScheduleState.OK, None
 
 
-def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, list[Row]]:
+def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, list[ScheduleRow]]:
     """Return the declared schedules whose stored times differ, with their rows."""
     resolver = Resolver(app, db)
     stored = sql.read(conn, db, resolver.by_name)
@@ -241,7 +241,7 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
     return found
 
 
-def _change_problem(name: str, rows: Sequence[Row]) -> Problem:
+def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:
     if is_name_taken(rows):
         summary, advice = f"can't run, because {NAME_TAKEN}", f"{NAME_TAKEN_ADVICE.capitalize()}."
     else:
@@ -250,7 +250,7 @@ def _change_problem(name: str, rows: Sequence[Row]) -> Problem:
     return Problem(ProblemKind.CHANGED_SCHEDULE, f"Schedule {name!r} {summary}", advice, command, count=1)
 
 
-def _problem(db: Database, kind: ProblemKind, example: Row, count: int, summary: str, advice: str) -> Problem:
+def _problem(db: Database, kind: ProblemKind, example: ScheduleRow, count: int, summary: str, advice: str) -> Problem:
     subject = f"Schedule {example.name!r}" + (f" and {counted(count - 1, 'other')}" if count > 1 else "")
     command = ("schedules", "show", example.name, *database_option(db.name))
     return Problem(kind, f"{subject} {summary}", advice, command, count=count, job=example.job)

@@ -384,7 +384,7 @@ class Schedules:
 
         return db, operation() if own else with_schemas(db, operation())
 
-    def _lock(self, conn: Connection, db: Database, name: str, own: Definition | None) -> Sequence[sql.Row]:
+    def _lock(self, conn: Connection, db: Database, name: str, own: Definition | None) -> Sequence[sql.ScheduleRow]:
         """Lock a schedule's rows. Store a declared one first, in case no worker has seen it."""
         if own is not None:
             changes.create(conn, db, own)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from rowlock.features.schedules.calls import restore_call
 from rowlock.features.schedules.declarations import Definition, declared_schedules
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
-from rowlock.features.schedules.sql import Fault, Row
+from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.job import Call
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
@@ -28,17 +28,17 @@ def reason(problem: str, job: str) -> str:
     return _REASONS.get(problem, _REASONS[Fault.INVALID]).format(job=job)
 
 
-def is_changed(definition: Definition, rows: Iterable[Row]) -> bool:
+def is_changed(definition: Definition, rows: Iterable[ScheduleRow]) -> bool:
     """Return whether the stored times differ from the declared ones."""
     return any(row.fingerprint != definition.schedule.fingerprint for row in rows)
 
 
-def is_name_taken(rows: Iterable[Row]) -> bool:
+def is_name_taken(rows: Iterable[ScheduleRow]) -> bool:
     """Return whether a declared schedule's name or alias belongs to a run-time schedule."""
     return any(not row.declared for row in rows)
 
 
-def rows_of(definition: Definition, rows: Mapping[str, Row]) -> list[Row]:
+def rows_of(definition: Definition, rows: Mapping[str, ScheduleRow]) -> list[ScheduleRow]:
     """Return the rows that are stored under a schedule's name and aliases."""
     return [rows[name] for name in definition.names if name in rows]
 
@@ -61,7 +61,7 @@ class Resolver:
             return Fault.UNKNOWN_JOB
         return None if job._knows(signature, self._db.payload_schemas) else Fault.SCHEMA_MISMATCH
 
-    def resolve(self, row: Row) -> tuple[Schedule, Call] | Fault:
+    def resolve(self, row: ScheduleRow) -> tuple[Schedule, Call] | Fault:
         """Return a row's times and call, or why this application can't run it."""
         try:
             if row.declared:

@@ -49,7 +49,7 @@ class Fault(StrEnum):
     INVALID = "invalid"
 
 
-class Row(msgspec.Struct, gc=False):
+class ScheduleRow(msgspec.Struct, gc=False):
     """One row of `rowlock_schedule`. `store/schema.py` describes the columns."""
 
     id: str
@@ -110,7 +110,7 @@ class Position(NamedTuple):
     id: str
 
 
-_SELECT = select(*(c[name] for name in Row.__struct_fields__))
+_SELECT = select(*(c[name] for name in ScheduleRow.__struct_fields__))
 
 
 def id_of(name: str) -> str:
@@ -140,7 +140,7 @@ def _times(backlog: str) -> list[datetime]:
 ROW_FORMAT = RowFormat(c.name, _check, _SELECT.where(c.next_at.is_not(None)).order_by(c.next_at))
 
 
-def furthest(rows: Iterable[Row]) -> Row:
+def furthest(rows: Iterable[ScheduleRow]) -> ScheduleRow:
     """Return the row with the latest cursor among a schedule's alias rows. The newest run breaks ties.
 
     Its backlog lacks the runs that were enqueued or skipped under another name.
@@ -160,21 +160,21 @@ def backlog_of(times: Iterable[datetime]) -> str:
     return " ".join(time.isoformat() for time in times)
 
 
-def _rows(conn: Connection, statement: Select[Any]) -> list[Row]:
-    # `_SELECT` takes its columns from the fields of `Row`, so their order can't differ.
-    return [Row(id, as_str(name), as_str(job), *rest) for id, name, job, *rest in fetch(conn, statement)]
+def _rows(conn: Connection, statement: Select[Any]) -> list[ScheduleRow]:
+    # `_SELECT` takes its columns from the fields of `ScheduleRow`, so their order can't differ.
+    return [ScheduleRow(id, as_str(name), as_str(job), *rest) for id, name, job, *rest in fetch(conn, statement)]
 
 
 # --- reading ---------------------------------------------------------------------------------------------------
 
 
-def read(conn: Connection, _db: SqlContext, names: Iterable[str]) -> dict[str, Row]:
+def read(conn: Connection, _db: SqlContext, names: Iterable[str]) -> dict[str, ScheduleRow]:
     """Return the rows with these names, by name."""
     chunks = batched([id_of(name) for name in names], _CHUNK)
     return {row.name: row for ids in chunks for row in _rows(conn, _SELECT.where(c.id.in_(ids)))}
 
 
-def page(conn: Connection, search: str | None, after: str | None, limit: int | None) -> list[Row]:
+def page(conn: Connection, search: str | None, after: str | None, limit: int | None) -> list[ScheduleRow]:
     """Return rows in the order of their names. `search` is a part of the schedule's or the job's name."""
     statement = _SELECT.order_by(c.name).limit(limit)
     if after is not None:
@@ -197,7 +197,7 @@ def poll(conn: Connection, db: SqlContext) -> tuple[datetime, datetime | None]:
     return now, db.dialect.from_db(row.next_at)
 
 
-def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tuple[int, Row] | None:
+def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tuple[int, ScheduleRow] | None:
     """Return the number of schedules due before `before`, and the oldest of them, or None.
 
     A schedule from code is counted only if its name is in `declared`.
@@ -223,12 +223,12 @@ def count(conn: Connection, problem: str, version: JobVersion) -> int:
     return conn.execute(_of_version(problem, version).with_only_columns(func.count())).scalar_one()
 
 
-def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
+def example(conn: Connection, problem: str, version: JobVersion) -> ScheduleRow | None:
     """Return one row of a group from `versions`."""
     return next(iter(_rows(conn, _of_version(problem, version).limit(1))), None)
 
 
-def declared_for(conn: Connection, _db: SqlContext, jobs: Iterable[str]) -> list[Row]:
+def declared_for(conn: Connection, _db: SqlContext, jobs: Iterable[str]) -> list[ScheduleRow]:
     """Return the rows of these jobs' declared schedules, except suspended ones."""
     return _rows(conn, _SELECT.where(c.problem == "", c.job.in_(list(jobs)), c.signature == ""))
 
@@ -248,13 +248,13 @@ def job_states(conn: Connection, db: SqlContext, job_ids: Iterable[int | None]) 
 # --- locking ---------------------------------------------------------------------------------------------------
 
 
-def lock(conn: Connection, names: Iterable[str], *, skip_locked: bool = False) -> list[Row]:
+def lock(conn: Connection, names: Iterable[str], *, skip_locked: bool = False) -> list[ScheduleRow]:
     """Lock and return the rows with these names."""
     statement = _SELECT.with_for_update(skip_locked=skip_locked)
     return [row for id in sorted(map(id_of, names)) for row in _rows(conn, statement.where(c.id == id))]
 
 
-def lock_or_create(conn: Connection, db: SqlContext, name: str) -> Row | None:
+def lock_or_create(conn: Connection, db: SqlContext, name: str) -> ScheduleRow | None:
     """Lock and return a row. If there is none, return None and insert an empty one for the caller to fill or delete."""
     # On MySQL, two callers deadlock if they lock a missing row and then insert, or update after a failed insert.
     upsert = text(
@@ -266,7 +266,7 @@ def lock_or_create(conn: Connection, db: SqlContext, name: str) -> Row | None:
     return row if row.name else None
 
 
-def lock_due(conn: Connection, db: SqlContext, now: datetime, after: Position | None, limit: int) -> list[Row]:
+def lock_due(conn: Connection, db: SqlContext, now: datetime, after: Position | None, limit: int) -> list[ScheduleRow]:
     """Lock and return due rows, oldest first. Rows that others have locked are skipped."""
     statement = _SELECT.where(c.next_at <= now).order_by(c.next_at, c.id).limit(limit)
     if after is not None:
@@ -291,7 +291,7 @@ def delete(conn: Connection, name: str, *, declared: bool) -> bool:
     return conn.execute(schema.schedule.delete().where(c.id == id_of(name), kind)).rowcount > 0
 
 
-def reactivate(conn: Connection, rows: Iterable[Row]) -> None:
+def reactivate(conn: Connection, rows: Iterable[ScheduleRow]) -> None:
     """Make suspended rows due. The next pass computes their real `next_at`."""
     update(conn, [row.id for row in rows], {"problem": "", "next_at": c.cursor_at})
 

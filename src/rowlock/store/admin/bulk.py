@@ -22,7 +22,7 @@ from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
-from rowlock.store.admin.requeue import UNSEEN, Holders, Requeued, Row, held_outside
+from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, held_outside
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.operation import On, Operation, Step
@@ -92,7 +92,7 @@ class Change(ABC):
         return (row.job,)
 
     @abstractmethod
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         """Change jobs that this transaction has locked. This method is called again if the transaction is retried."""
 
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
@@ -193,7 +193,7 @@ def _batch(
     ids, held = filter.ids or (), dict(planned_keys)
     unseen: list[int] = []
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
-        rows: list[Row] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
+        rows: list[ChosenJob] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
@@ -290,11 +290,11 @@ def oldest_page(
     return ids, ids[-1] if len(ids) == PAGE else None
 
 
-def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -> list[Row]:
+def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -> list[ChosenJob]:
     """Return the jobs that can still be changed. With `lock`, also lock them."""
     dialect = change.db.dialect
     columns = _columns(change.db)
     still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
     rows = fetch(conn, uncached(f"{statement} {dialect.skip_locked() if lock else ''}"))
-    return [Row(id=row.id, names=change.names(row), key=row.key) for row in rows if not change.why_not(row)]
+    return [ChosenJob(id=row.id, names=change.names(row), key=row.key) for row in rows if not change.why_not(row)]

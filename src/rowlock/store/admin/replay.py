@@ -14,7 +14,7 @@ from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import possibly_unserved
@@ -70,7 +70,7 @@ class Replay(RunAgain):
             self.states = DEAD_LETTERS
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         return Requeue(self.db, f"{_RESET_ATTEMPTS}, {_FORGET_CANCEL}", held, dry_run=dry_run).run(conn, rows)
 
 
@@ -83,7 +83,7 @@ class Purge(Change):
     takes_keys: ClassVar[bool] = False
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         ids = [row.id for row in rows]
         if ids and not dry_run:
             dialect = self.db.dialect

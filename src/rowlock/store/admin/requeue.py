@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 
-class Row(NamedTuple):
+class ChosenJob(NamedTuple):
     """A record to change."""
 
     id: int
@@ -59,7 +59,7 @@ class Requeued(NamedTuple):
     """The jobs that a rerun created."""
 
 
-def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
+def held_outside(db: SqlContext, rows: Sequence[ChosenJob]) -> Operation[Holders]:
     """Return the active jobs with these keys that aren't visible in the caller's snapshot."""
     held: Holders = {}
     for names, keys in _by_names(rows).items():
@@ -84,7 +84,7 @@ class Requeue:
         self._dry_run = dry_run
         self._made = Requeued([], {}, {})
 
-    def run(self, conn: Connection, rows: Sequence[Row]) -> Requeued:
+    def run(self, conn: Connection, rows: Sequence[ChosenJob]) -> Requeued:
         """Requeue these jobs. The current transaction must have locked them."""
         free = self._free(conn, rows)
         made = self._made
@@ -95,13 +95,13 @@ class Requeue:
                 self._singly(conn, row)
         return made._replace(keys={key: id_ for key, id_ in made.keys.items() if id_ in set(made.ids)})
 
-    def _free(self, conn: Connection, rows: Sequence[Row]) -> list[Row]:
+    def _free(self, conn: Connection, rows: Sequence[ChosenJob]) -> list[ChosenJob]:
         held = dict(self._held)
         for names, keys in _by_names(rows).items():
             if not self._dry_run:
                 self._db.dialect.enqueue.reserve_keys(conn, self._db, names[0], keys)
             held |= {(names[0], job.key): job.id for job in self._db.dialect.enqueue.find_active(conn, names, keys)}
-        free: list[Row] = []
+        free: list[ChosenJob] = []
         for row in sorted(rows):
             key = None if row.key is None else (row.names[0], row.key)
             if key is None:
@@ -113,7 +113,7 @@ class Requeue:
                 self._made.conflicts[row.id] = holder
         return free
 
-    def _singly(self, conn: Connection, row: Row) -> None:
+    def _singly(self, conn: Connection, row: ChosenJob) -> None:
         if self._update(conn, [row]):
             self._made.ids.append(row.id)
             return
@@ -121,7 +121,7 @@ class Requeue:
         found = self._db.dialect.enqueue.find_active(conn, row.names, [row.key])
         self._made.conflicts[row.id] = next((job.id for job in found), UNSEEN)
 
-    def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
+    def _update(self, conn: Connection, rows: Sequence[ChosenJob]) -> bool:
         """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""
         dialect = self._db.dialect
         change = f"{_RUN_AT}, {self._more}, {_PENDING}"
@@ -140,7 +140,7 @@ class Requeue:
         return True
 
 
-def _by_names(rows: Sequence[Row]) -> dict[tuple[str, ...], list[str]]:
+def _by_names(rows: Sequence[ChosenJob]) -> dict[tuple[str, ...], list[str]]:
     keys: dict[tuple[str, ...], set[str]] = {}
     for _, names, key in rows:
         if key is not None:

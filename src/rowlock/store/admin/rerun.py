@@ -20,7 +20,7 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.replay import RunAgain
-from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.operation import Operation, Step
@@ -55,7 +55,7 @@ class Rerun(RunAgain):
         return [column("id") <= self._max_id]
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         planned = Requeue(self.db, "", held, dry_run=True).run(conn, rows)
         if dry_run or not planned.ids:
             return planned

@@ -13,7 +13,7 @@ from rowlock.model.problems import command_hint
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import Holders, Requeued, Row
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
 from rowlock.store.db import database_now
 from rowlock.store.operation import Operation, Step
 from rowlock.store.types import UNPARK, uncached
@@ -44,7 +44,7 @@ class RunNow(Change):
         return super().why_not(row)
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         ids, dialect = [row.id for row in rows], self.db.dialect
         if ids and not dry_run:
             statement = dialect.update_jobs(f"run_at = :now, {UNPARK}", ids, State.PENDING)

@@ -14,7 +14,7 @@ from rowlock.model.settings.settings import JobSettings
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.types import JobVersion
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class ReplayRunnable(Change):
         return self._versions[JobVersion(row.job, row.fingerprint)].names
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         return Requeue(self.db, _NOT_TRIED, held, dry_run=dry_run).run(conn, rows)
 
 

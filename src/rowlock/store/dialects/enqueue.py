@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store.types import (
     Found,
     Inserted,
-    Row,
+    NewJob,
 )
 
 if TYPE_CHECKING:
@@ -23,13 +23,13 @@ class EnqueueHooks(ABC):
     """The hooks for enqueueing."""
 
     @abstractmethod
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
         """Insert job rows, except those whose key is taken. Return the new ones, each with its nonce."""
 
     checks_database: ClassVar[bool] = False
     """Whether `insert_if_at` is implemented."""
 
-    def insert_if_at(self, conn: Connection, db: DialectContext, row: Row, tables_id: object) -> list[Inserted]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> list[Inserted]:
         """Insert a row only if the session has this `tables_id`. The transaction stays usable either way."""
         raise NotImplementedError
 

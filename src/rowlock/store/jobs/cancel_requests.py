@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, save
-from rowlock.store.types import Rescued, uncached
+from rowlock.store.types import MovedJob, uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -34,7 +34,7 @@ Put it after assignments that read `state`, because MySQL applies them in order.
 class CancelledPage(NamedTuple):
     """A page of newly cancelled jobs, and the cursor for the next page (None on the last page)."""
 
-    records: list[Rescued]
+    records: list[MovedJob]
     next: int | None
 
 
@@ -78,7 +78,7 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
     return CancelledPage(moved, following)
 
 
-def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[Rescued]:
+def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[MovedJob]:
     # Lock the requests with SKIP LOCKED, so that the DELETE can't block on a concurrent cancel. Lock the jobs too, so
     # that they can't be replayed meanwhile.
     skip, in_ids = db.dialect.skip_locked(), db.dialect.in_ids
@@ -97,7 +97,7 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
         save(conn, db, [row.id for row in ending if row.state == State.RUNNING], LOST)
     forget(conn, db, {row.id for row in rows} | (set(ids) - there))
     return [
-        Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.CANCELLED) for row in ending
+        MovedJob(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.CANCELLED) for row in ending
     ]
 
 

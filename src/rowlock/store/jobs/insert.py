@@ -25,7 +25,7 @@ from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.jobs.freed_keys import freed
-from rowlock.store.types import KeyedJob, Row
+from rowlock.store.types import KeyedJob, NewJob
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -95,7 +95,7 @@ class Insertion:
         self._deadline = time.monotonic() + db.wait_ms / 1000
         prefix = secrets.token_hex(12)
         self._rows = [
-            Row(
+            NewJob(
                 job=job.name,
                 fingerprint=each.fingerprint,
                 payload=each.payload,
@@ -126,8 +126,8 @@ class Insertion:
         """Reset the state, at the start or after a rollback."""
         self._ids: dict[str, int] = {}
         self._found: dict[str, tuple[int, State]] = {}
-        self._plain: list[Row] = []
-        self._keyed: dict[str, Row] = {}
+        self._plain: list[NewJob] = []
+        self._keyed: dict[str, NewJob] = {}
         for row in self._rows:
             if row.key is None:
                 self._plain.append(row)
@@ -268,14 +268,14 @@ class Insertion:
                 self._skip_busy_debounced(conn)
                 self._insert_keyed(conn, conn)
 
-    def _insert(self, conn: Connection, rows: Sequence[Row]) -> None:
+    def _insert(self, conn: Connection, rows: Sequence[NewJob]) -> None:
         if rows and self._expiring:
             now = database_now(conn, self._db)
             rows = [self._with_expiry(row, now) for row in rows]
         for chunk in _chunks(rows):
             self._ids |= dict(self._db.dialect.enqueue.insert(conn, self._db, chunk))
 
-    def _with_expiry(self, row: Row, now: datetime) -> Row:
+    def _with_expiry(self, row: NewJob, now: datetime) -> NewJob:
         """Return the row with `expires_at`. For a schedule's run, expiry counts from its scheduled time."""
         if (request := self._expiring.get(row.nonce)) is None:
             return row
@@ -338,9 +338,9 @@ class Insertion:
         return results
 
 
-def _chunks(rows: Sequence[Row]) -> list[list[Row]]:
+def _chunks(rows: Sequence[NewJob]) -> list[list[NewJob]]:
     """Split the rows into chunks that each fit one INSERT, keeping their order."""
-    chunks: list[list[Row]] = []
+    chunks: list[list[NewJob]] = []
     characters = 0
     for row in rows:
         characters += len(row.payload)

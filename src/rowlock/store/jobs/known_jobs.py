@@ -24,7 +24,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import DueRange, due_ranges
 from rowlock.store.probes import Probe
-from rowlock.store.types import ByVersion, JobVersion, Rescued, uncached
+from rowlock.store.types import ByVersion, JobVersion, MovedJob, uncached
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def announce(conn: Connection, db: SqlContext, versions: Collection[JobVersion])
 
 def block_unknown(
     conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int, limit: int = 200
-) -> list[Rescued]:
+) -> list[MovedJob]:
     """Block due jobs whose version no worker has announced for `unknown_ms`, at most `limit` per version.
 
     The category is `unknown_job` if the name is unknown, and `schema_mismatch` if only the signature differs.
@@ -57,7 +57,7 @@ def block_unknown(
     since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
     announced = announced_since(conn, since, inclusive=unknown_ms > 0)
     names = {version.job for version in known} | {version.job for version in announced}
-    blocked: list[Rescued] = []
+    blocked: list[MovedJob] = []
     for version, sample_id in found.items():
         if version not in announced:
             category = ErrorCategory.SCHEMA_MISMATCH if version.job in names else ErrorCategory.UNKNOWN_JOB
@@ -167,7 +167,7 @@ def announced_since(conn: Connection, since: datetime, *, inclusive: bool) -> Co
 
 def _block(
     conn: Connection, db: SqlContext, version: JobVersion, due: DueRange, category: ErrorCategory, limit: int
-) -> list[Rescued]:
+) -> list[MovedJob]:
     with db.transaction(conn):
         oldest = f"SELECT id, queue, attempt {due.sql} LIMIT {limit} {db.dialect.skip_locked()}"
         rows = fetch(conn, uncached(oldest), due.values)
@@ -178,7 +178,7 @@ def _block(
             f" error_class = NULL, error_summary = NULL, finished_at = {db.dialect.now(db)}"
         )
         conn.execute(uncached(db.dialect.update_jobs(change, [row.id for row in rows], "pending")), db.now_params())
-    return [Rescued(row.id, version.job, row.queue, row.attempt, State.BLOCKED, category) for row in rows]
+    return [MovedJob(row.id, version.job, row.queue, row.attempt, State.BLOCKED, category) for row in rows]
 
 
 def _not_known(conn: Connection, db: SqlContext, known: Collection[JobVersion]) -> dict[JobVersion, int]:

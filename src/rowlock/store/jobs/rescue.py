@@ -17,7 +17,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, lost_before, save
 from rowlock.store.jobs.cancel_requests import any_request
 from rowlock.store.probes import Probe
-from rowlock.store.types import ISOLATE, Rescued, uncached
+from rowlock.store.types import ISOLATE, MovedJob, uncached
 from rowlock.store.workers import write_end
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def next_rescue(db: SqlContext) -> Probe:
     return Probe((expiry, exhausted, any_request(db)))
 
 
-def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:
+def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool = True) -> list[MovedJob]:
     """Requeue running jobs whose lease has expired, or mark them dead if they have no attempts left.
 
     Any worker can rescue any job. The token is cleared, so the previous owner can't mistake this for its own
@@ -79,7 +79,7 @@ def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:
         conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
 
 
-def fail_exhausted(conn: Connection, db: SqlContext, limit: int = 200) -> list[Rescued]:
+def fail_exhausted(conn: Connection, db: SqlContext, limit: int = 200) -> list[MovedJob]:
     """Mark pending jobs without attempts left as dead, or as blocked if `max_attempts` is invalid."""
     for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):
@@ -131,8 +131,8 @@ def _move(
     conn.execute(statement, db.now_params())
 
 
-def _rescued(rows: list[Any], state: State, category: ErrorCategory | None) -> list[Rescued]:
+def _rescued(rows: list[Any], state: State, category: ErrorCategory | None) -> list[MovedJob]:
     return [
-        Rescued(id=row.id, job=row.job, queue=row.queue, attempt=row.attempt, state=state, category=category)
+        MovedJob(id=row.id, job=row.job, queue=row.queue, attempt=row.attempt, state=state, category=category)
         for row in rows
     ]

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class Step(ABC):
+class SchemaChange(ABC):
     """One change to a table."""
 
     table: str
@@ -43,7 +43,7 @@ class Migration:
     """
 
     name: str
-    steps: Sequence[Step]
+    steps: Sequence[SchemaChange]
     breaking: bool = False
 
     @property
@@ -84,7 +84,7 @@ class Migration:
 
 
 @dataclass
-class AddColumn(Step):
+class AddColumn(SchemaChange):
     """Adds a column that is nullable or has a constant default."""
 
     column: Column[Any]
@@ -96,7 +96,7 @@ class AddColumn(Step):
 
 
 @dataclass
-class DropColumn(Step):
+class DropColumn(SchemaChange):
     """Drops a column that no index uses."""
 
     name: str
@@ -108,7 +108,7 @@ class DropColumn(Step):
 
 
 @dataclass
-class DropTable(Step):
+class DropTable(SchemaChange):
     """Drops a table. New tables need no step: they are created from `schema.py`, after the migrations."""
 
     @override
@@ -117,7 +117,7 @@ class DropTable(Step):
 
 
 @dataclass
-class Backfill(Step):
+class Backfill(SchemaChange):
     """Updates the rows that match `where`, a range of ids at a time. An updated row must no longer match."""
 
     assignments: str
@@ -136,7 +136,7 @@ class Backfill(Step):
 
 
 @dataclass
-class CreateIndex(Step):
+class CreateIndex(SchemaChange):
     """Builds an index."""
 
     table: str = field(init=False)
@@ -154,7 +154,7 @@ class CreateIndex(Step):
 
 
 @dataclass
-class DropIndex(Step):
+class DropIndex(SchemaChange):
     """Drops an index."""
 
     name: str

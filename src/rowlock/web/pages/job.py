@@ -23,7 +23,7 @@ from rowlock.web.words import explained, headers, readable
 
 
 @dataclass(frozen=True)
-class Step:
+class TimelineEntry:
     """An attempt in a record's timeline."""
 
     number: int
@@ -35,15 +35,17 @@ class Step:
     failed: FailedAttempt | None = None
 
 
-def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Step]:
+def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[TimelineEntry]:
     steps = [
-        Step(each.attempt, None, each.ended_at, each.started_at and each.ended_at - each.started_at, each.worker, each)
+        TimelineEntry(
+            each.attempt, None, each.ended_at, each.started_at and each.ended_at - each.started_at, each.worker, each
+        )
         for each in failed
     ]
     if record.state in {State.RUNNING, State.SUCCEEDED} and record.claimed_at:
         took = record.finished_at and record.finished_at - record.claimed_at
         at = record.finished_at or record.claimed_at
-        steps.insert(0, Step(record.attempt, record.state, at, took, record.claimed_by))
+        steps.insert(0, TimelineEntry(record.attempt, record.state, at, took, record.claimed_by))
     return steps
 
 

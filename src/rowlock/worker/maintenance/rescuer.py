@@ -10,7 +10,7 @@ from rowlock.model.validation import counted
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue
 from rowlock.store.probes import Probe
-from rowlock.store.types import Rescued
+from rowlock.store.types import MovedJob
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import log
@@ -83,5 +83,5 @@ class Rescuer(Service):
             self._emit(page.records)
         return page.next is not None
 
-    def _emit(self, records: list[Rescued], *, rescued: bool = False) -> None:
+    def _emit(self, records: list[MovedJob], *, rescued: bool = False) -> None:
         self._resources.events.emit_moved(records, self.db.name, self._resources.tally, rescued=rescued)

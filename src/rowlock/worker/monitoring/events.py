@@ -12,7 +12,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, with_headers
 from rowlock.model.job import Call
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.store.types import Rescued
+from rowlock.store.types import MovedJob
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.metrics import Meter, Tally
 
@@ -105,7 +105,7 @@ class Events:
             except BaseException as error:  # noqa: BLE001 - a failing listener never fails the record
                 self.log_once(listener, error, f"listener of {event.name!r}")
 
-    def emit_moved(self, records: Sequence[Rescued], database: str, tally: Tally, *, rescued: bool = False) -> None:
+    def emit_moved(self, records: Sequence[MovedJob], database: str, tally: Tally, *, rescued: bool = False) -> None:
         """Count jobs that were requeued or ended without a handler, and call the listeners.
 
         For a job that has ended, the event is `settled`, as if a handler had ended it. Its outcome is `exhausted` if
@@ -114,7 +114,7 @@ class Events:
         for record in records:
             series = tally.series(record.queue, record.job, database)
 
-            def emit(name: str, outcome: str | None, record: Rescued = record) -> None:
+            def emit(name: str, outcome: str | None, record: MovedJob = record) -> None:
                 if self.wanted(name):
                     about = (record.id, record.job, record.queue, record.attempt)
                     self.emit(Event(name, *about, outcome, state=record.state, database=database))

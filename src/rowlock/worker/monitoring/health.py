@@ -14,7 +14,7 @@ GRACE_S = 10.0
 IDLE_HEARTBEAT_S = 5.0
 """The heartbeat interval of an idle loop."""
 
-Status = Literal["starting", "ok", "failing", "draining", "stopped"]
+HealthStatus = Literal["starting", "ok", "failing", "draining", "stopped"]
 
 
 class LoopReport(TypedDict):
@@ -43,7 +43,7 @@ class CountersReport(TypedDict):
 class HealthReport(TypedDict):
     """The result of `app.health()`."""
 
-    status: Status
+    status: HealthStatus
     loops: dict[str, LoopReport]
     counters: CountersReport
 
@@ -95,7 +95,7 @@ class Health:
     def __init__(self) -> None:
         self.beats: dict[str, Beat] = {}
         self._optional: set[str] = set()
-        self.status: Status = "starting"
+        self.status: HealthStatus = "starting"
 
     def beat(self, name: str, within: float = IDLE_HEARTBEAT_S, *, optional: bool = False) -> Beat:
         """Return the heartbeat of the loop `name`, creating it on first use.
@@ -107,7 +107,7 @@ class Health:
         found = self.beats.get(name)
         return found if found is not None else self.beats.setdefault(name, Beat(name, within))
 
-    def loops(self) -> tuple[Status, dict[str, LoopReport]]:
+    def loops(self) -> tuple[HealthStatus, dict[str, LoopReport]]:
         """Return the status and each loop's report. The status is "failing" if a loop of a started worker fails."""
         loops = {beat.name: beat.report() for beat in tuple(self.beats.values())}
         failing = self.status == "ok" and not all(

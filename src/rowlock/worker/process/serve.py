@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.event_loop import new_event_loop
-from rowlock.worker.monitoring.health import HealthReport, LoopReport, Status
+from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process import http, startup
 from rowlock.worker.process.endpoint.report import answers
@@ -202,7 +202,7 @@ def stop(app: AppView) -> None:
 
 def health(app: AppView) -> HealthReport:
     """Return the worst status of the application's workers in this process, and all their loops. Thread-safe."""
-    status: Status = "stopped"
+    status: HealthStatus = "stopped"
     loops: dict[str, LoopReport] = {}
     for number, worker in enumerate(workers(app)):
         own, reports = worker.health.loops()

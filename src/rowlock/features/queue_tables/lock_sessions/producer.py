@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
-from rowlock.store.types import Claimed, Peek, Rescued
+from rowlock.store.types import Claimed, MovedJob, Peek
 from rowlock.worker.clock import monotonic
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class LockClaimer:
         connections.hold(session, records)
         return self._slots.start_claimed(records, sent)
 
-    async def fail_exhausted(self, limit: int) -> list[Rescued]:
+    async def fail_exhausted(self, limit: int) -> list[MovedJob]:
         """Lock at most `limit` rows without attempts left, and move them to the dead letter."""
         session = await self._connections.take()
         held = session.held

@@ -11,7 +11,7 @@ from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.suspects import Admit, suspicion
-from rowlock.store.types import Rescued
+from rowlock.store.types import MovedJob
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
@@ -126,7 +126,7 @@ class Suspects:
             len(records),
         )
         exhausted = [
-            Rescued(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
+            MovedJob(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
             for each in records
         ]
         resources = self._slots.resources

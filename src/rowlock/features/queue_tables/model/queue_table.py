@@ -13,7 +13,7 @@ from sqlalchemy import Column, ColumnElement, FromClause, Table
 from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock
 from rowlock.features.queue_tables.model.roles import check_lease_columns, read_roles
-from rowlock.features.queue_tables.model.status import Status, StatusWords, read_status
+from rowlock.features.queue_tables.model.status import StatusValues, StatusWords, read_status
 from rowlock.model.columns import column_of, table_of
 from rowlock.model.source_location import Site, caller, site_of
 from rowlock.model.validation import check_int, shown
@@ -106,7 +106,7 @@ class QueueTable:
         check_lease_columns(self.claim, roles, what=what)
         self.roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
         """The columns by role. Unused roles are absent."""
-        self.status: Status | None = read_status(status_words, roles.get("status"), self.claim, what=what)
+        self.status: StatusValues | None = read_status(status_words, roles.get("status"), self.claim, what=what)
         """The values of the `status` column, or None without one."""
         fields = self.claim.fields if isinstance(self.claim, AdvisoryLock) else ()
         self.key_columns: tuple[Column[Any], ...] = tuple(

@@ -23,7 +23,7 @@ class StatusWords(TypedDict, total=False):
     dead: ColumnValue
 
 
-class Status(NamedTuple):
+class StatusValues(NamedTuple):
     """The column value for each state."""
 
     waiting: object
@@ -34,17 +34,17 @@ class Status(NamedTuple):
 
 def read_status(
     given: Mapping[str, object] | None, column: Column[Any] | None, claim: Form, *, what: str
-) -> Status | None:
+) -> StatusValues | None:
     """Return the validated values of the `status` column. Raises `DeclarationError`."""
     if column is None:
         if given is not None:
             raise DeclarationError(f"{what}: status_words is given, but no column plays the role status; name it, too")
         return None
-    options = Options(given or {}, frozenset(Status._fields), where=f"{what}: status_words")
-    words = {state: state if (word := options.get(state)) is None else word for state in Status._fields}
+    options = Options(given or {}, frozenset(StatusValues._fields), where=f"{what}: status_words")
+    words = {state: state if (word := options.get(state)) is None else word for state in StatusValues._fields}
     if isinstance(claim, RowLock):
         words["running"] = words["waiting"]
-    status = Status(**{state: value_of(word, column, what=f"{what}: {state}") for state, word in words.items()})
+    status = StatusValues(**{state: value_of(word, column, what=f"{what}: {state}") for state, word in words.items()})
     if {status.waiting, status.running} & {status.done, status.dead}:
         raise DeclarationError(
             f"{what}: status_words uses the same value for finished and unfinished rows, so that Rowlock would "

@@ -26,7 +26,7 @@ from rowlock.model.settlement import REFUSED_MS, Settlement
 from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Rescued, SettleResult
+from rowlock.store.types import Claimed, MovedJob, SettleResult
 
 
 class AdvisoryLockedRows(LockedTable):
@@ -119,7 +119,7 @@ class AdvisoryLockedRows(LockedTable):
             for each in settlements
         ]
 
-    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Move rows without attempts left to the dead letter, one by one.
 
         Take each row's advisory lock first, because a row that is running its last attempt also has no attempts left.
@@ -131,7 +131,7 @@ class AdvisoryLockedRows(LockedTable):
         mutex_keys = [column for mutex_key in queue.mutex_keys for column in mutex_key]
         rows = conn.execute(sa.select(queue.id.label("rl_id"), *mutex_keys).where(*conditions).limit(limit)).all()
         conn.commit()
-        found: list[Rescued] = []
+        found: list[MovedJob] = []
         for row in rows:
             keys = keys_of(queue, Candidate(row.rl_id, queue.values_of(row)))
             if self._try_all(conn, db, keys):

@@ -24,7 +24,7 @@ from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult
+from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, MovedJob, Peek, Renewal, SettleResult
 
 
 class _LeaseIdentity(NamedTuple):
@@ -147,7 +147,7 @@ class LeasedRows:
         """Return the ids of the (id, token) pairs that have lost their lease."""
         return {id_ for id_, _ in pairs} - self._valid_leases(conn, db, pairs)
 
-    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Move rows without attempts left to the dead letter."""
         with db.transaction(conn):
             return moved(conn, db, self.queue, candidates.lock_exhausted(conn, db, self.queue, limit))

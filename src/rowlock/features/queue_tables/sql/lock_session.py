@@ -27,7 +27,7 @@ from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.sockets import is_cut, shut
-from rowlock.store.types import JOINED, Claimed, Rescued, SettleResult
+from rowlock.store.types import JOINED, Claimed, MovedJob, SettleResult
 
 SESSION_ID_KEY = "rowlock_session"
 """The `Connection.info` key for the server's session id."""
@@ -169,7 +169,7 @@ class LockSession(HandlerTransaction):
         if not self.broken and not self._reset():
             self.sync.invalidate()
 
-    def fail_exhausted(self, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, limit: int) -> list[MovedJob]:
         """Move at most `limit` records without attempts left to the dead letter, leaving no locks held."""
         self._require_same()
         with self._joined():

@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import RecordSource
-from rowlock.store.types import Claimed, Rescued
+from rowlock.store.types import Claimed, MovedJob
 
 
 class LockSource(RecordSource, Protocol):
@@ -32,6 +32,6 @@ class LockSource(RecordSource, Protocol):
         """Skip a row for a while, for example because the table rejected its update."""
         ...
 
-    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Move records without attempts left to the dead letter."""
         ...

@@ -19,7 +19,7 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
 from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
+from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult
 
 
 class LockedTable:
@@ -103,7 +103,7 @@ class RowLockedRows(LockedTable):
         settle.write(conn, db, self.queue, settlements, counted=False)
         return [SettleResult.SETTLED] * len(settlements)
 
-    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Move rows without attempts left to the dead letter, and commit."""
         found = moved(conn, db, self.queue, candidates.lock_exhausted(conn, db, self.queue, limit))
         conn.commit()

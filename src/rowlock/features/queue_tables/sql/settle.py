@@ -18,7 +18,7 @@ from rowlock.model.durations import MILLISECOND
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
-from rowlock.store.types import Rescued
+from rowlock.store.types import MovedJob
 
 
 class _Kind(NamedTuple):
@@ -155,11 +155,11 @@ def stored_columns(conn: Connection, table: Table) -> list[str]:
     return [column["name"] for column in live if not column.get("computed")]
 
 
-def moved(conn: Connection, db: SqlContext, queue: TableQueue, rows: Sequence[Any]) -> list[Rescued]:
+def moved(conn: Connection, db: SqlContext, queue: TableQueue, rows: Sequence[Any]) -> list[MovedJob]:
     """Move locked rows to the dead letter, and return those that moved."""
     if rows:
         rows = one_by_one(
             conn, db, queue, rows, lambda some: move_to_dead_letter(conn, db, queue, [row.rl_id for row in some])
         )
     dead, why = State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED
-    return [Rescued(row.rl_id, queue.name, queue.name, attempt_of(queue, row) - 1, dead, why) for row in rows]
+    return [MovedJob(row.rl_id, queue.name, queue.name, attempt_of(queue, row) - 1, dead, why) for row in rows]

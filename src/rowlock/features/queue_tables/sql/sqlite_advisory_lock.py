@@ -20,7 +20,7 @@ from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
+from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult
 
 SKIP_SUSPECT_S = 0.25
 """How long a crash suspect is skipped while another suspect runs."""
@@ -112,7 +112,7 @@ class ProcessLockedRows:
         """Write one settlement. SQLite has no row locks to wait for."""
         return self.settle(conn, db, [settlement], repeated=repeated)[0]
 
-    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Dead-letter the rows without attempts left, except those still running their last attempt."""
         in_work = self.queue.running_ids()
         with db.transaction(conn):

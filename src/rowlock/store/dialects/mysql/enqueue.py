@@ -20,7 +20,7 @@ from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
-from rowlock.store.types import Found, Inserted, KeyedJob, Row
+from rowlock.store.types import Found, Inserted, KeyedJob, NewJob
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -46,7 +46,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     """The clause that takes a shared lock without waiting."""
 
     def insert(
-        self, conn: Connection, db: DialectContext, rows: Sequence[Row], database: object = None
+        self, conn: Connection, db: DialectContext, rows: Sequence[NewJob], database: object = None
     ) -> list[Inserted]:
         statement, params = self._insert(conn, db, rows, database)
         count = len(rows)
@@ -73,7 +73,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         )
         return [Inserted(nonce, id_) for nonce, id_ in made]
 
-    def insert_if_at(self, conn: Connection, db: DialectContext, row: Row, tables_id: object) -> list[Inserted]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> list[Inserted]:
         try:
             return self.insert(conn, db, [row], None if db.schema else tables_id)
         except DBAPIError as error:
@@ -82,7 +82,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             raise
 
     def _insert(
-        self, conn: Connection, db: DialectContext, rows: Sequence[Row], database: object = None
+        self, conn: Connection, db: DialectContext, rows: Sequence[NewJob], database: object = None
     ) -> tuple[str, dict[str, Any]]:
         statement, params = sql.insert(
             rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db, database
@@ -91,7 +91,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             return sql.as_bytes(statement, params)
         return statement, params
 
-    def _refuse_long(self, conn: Connection, db: DialectContext, row: Row) -> None:
+    def _refuse_long(self, conn: Connection, db: DialectContext, row: NewJob) -> None:
         size, longest = sql.size_of(*self._insert(conn, db, [row]), 1), server.longest_statement(conn)
         if size > longest:
             raise EnqueueValueError(

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import TextClause, text
 
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future, unexpired
-from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, Records, Row
+from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, NewJob, Records
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
 """The index hint for every lookup by id.
@@ -202,7 +202,7 @@ _COLUMNS = (
 
 
 def insert(
-    rows: Sequence[Row], now: str, to_db: Callable[[Any], Any], database: object = None
+    rows: Sequence[NewJob], now: str, to_db: Callable[[Any], Any], database: object = None
 ) -> tuple[str, dict[str, Any]]:
     """Build a multi-row INSERT. `now` must be in UTC, whatever the time zone of the caller's session.
 

@@ -19,7 +19,7 @@ from rowlock.store.types import (
     Found,
     Inserted,
     KeyedJob,
-    Row,
+    NewJob,
 )
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for PostgreSQL."""
 
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
         # Use the statement's start time for all rows. The caller's transaction may have started long ago.
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:

@@ -20,7 +20,7 @@ from rowlock.store.dialects.claim_queries import (
     pending,
     runnable,
 )
-from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, Records, Row
+from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, SUSPICION, UNPARK, NewJob, Records
 
 _TYPES = {"instant": "timestamptz"}
 Ending = Callable[[str, str], str]
@@ -239,9 +239,9 @@ def _limited(value: Mapping[str, str]) -> tuple[str, str]:
     return ", lock_name, limit_name, wait_key", f", {names}, {wait_key}"
 
 
-def arrays_of(rows: Sequence[Row]) -> dict[str, str]:
+def arrays_of(rows: Sequence[NewJob]) -> dict[str, str]:
     """Return an array for each column that differs between rows, and always for payload and nonce."""
-    columns = dict(zip(Row._fields, zip(*rows, strict=True), strict=True))
+    columns = dict(zip(NewJob._fields, zip(*rows, strict=True), strict=True))
     always = ("payload", "nonce")
     return {
         name: array_text(columns[name])

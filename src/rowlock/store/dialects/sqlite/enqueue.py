@@ -16,7 +16,7 @@ from rowlock.store.types import (
     Found,
     Inserted,
     KeyedJob,
-    Row,
+    NewJob,
 )
 from rowlock.store.utc_datetime import to_text
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 
-def _due(row: Row, now: datetime, now_text: str) -> str:
+def _due(row: NewJob, now: datetime, now_text: str) -> str:
     if row.delay_ms is not None:
         return to_text(now + timedelta(milliseconds=row.delay_ms))
     return now_text if row.run_at is None or (row.run_at <= now and not row.exact) else to_text(row.run_at)
@@ -33,7 +33,7 @@ def _due(row: Row, now: datetime, now_text: str) -> str:
 class SQLiteEnqueue(EnqueueHooks):
     """`dialect.enqueue` for SQLite."""
 
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
         now = db.clock.host_now()
         at = to_text(now)
         limited = any(row.is_limited for row in rows)
