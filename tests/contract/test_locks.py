@@ -17,6 +17,7 @@ import sqlalchemy as sa
 from rowlock import App, JobGroup, Retry
 from rowlock.errors import DatabaseUnavailable, DeclarationError, EnqueueValueError
 from rowlock.model.settlement import State
+from rowlock.model.suspects import Admit
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
 from rowlock.store.jobs import leases, limited
@@ -56,7 +57,7 @@ def table(migrated_database: Database) -> Iterator[JobTable]:
 
 def take(table: JobTable, limit: int = 1) -> list[int]:
     """Claim records with locks, as one more worker would; return their ids."""
-    return [record.id for record in table.another().run(limited.claim, table.source(), limit, None)]
+    return [record.id for record in table.another().run(limited.claim, table.source(), limit, Admit.ALL)]
 
 
 def with_locks(table: JobTable, *locks: str, **columns: Any) -> list[int]:

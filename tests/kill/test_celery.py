@@ -218,7 +218,7 @@ from rowlock.celery import move
 move.PING_S = 0.1
 enqueue = app.enqueue_many
 app.enqueue_many = lambda calls: enqueue(calls)[0].id == 7 and os.kill(os.getpid(), 9)
-move.move(app, {url!r}, (), lambda *_: None)
+app._hooks.move_from_broker({url!r}, (), lambda *_: None)
 """
     assert kit._add([sys.executable, "-c", dies], None, fork=False).wait(60) == -9
     again = kit.run("celery", "move", url, f"{kit.name}:app")

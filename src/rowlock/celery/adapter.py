@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from celery import Celery
 
@@ -14,13 +13,12 @@ from rowlock.celery import checks, results, transport
 from rowlock.celery.control import Control
 from rowlock.celery.lifecycle import Lifecycle
 from rowlock.celery.message import Stored
+from rowlock.celery.move import move
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.runner import Runner
 from rowlock.celery.task_jobs import TaskJobs
 from rowlock.errors import DeclarationError
-
-adapters: WeakKeyDictionary[rowlock.App, Adapter] = WeakKeyDictionary()
 
 
 class Adapter:
@@ -67,7 +65,7 @@ class Adapter:
         return self
 
     def _connect(self, app: rowlock.App) -> None:
-        if app in adapters:
+        if app._hooks.move_from_broker is not None:
             raise DeclarationError(f"attach: {app!r} has a Celery application already; each needs an App of its own")
         self.jobs = TaskJobs(self.celery, app, self._run)
         self.publisher = Publisher(self.jobs, is_django=self._app is None)
@@ -76,7 +74,7 @@ class Adapter:
         lifecycle = Lifecycle(self.jobs, self.revocations, is_django=self._app is None)
         app.on_load(lifecycle.load)
         app.around_worker(lifecycle.around_worker)
-        adapters[app] = self
+        app._hooks.move_from_broker = partial(move, self.publisher)
 
     def _run(self, ctx: rowlock.Context, stored: Stored) -> object:
         return self._runner.run(ctx, stored)

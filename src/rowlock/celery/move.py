@@ -15,8 +15,6 @@ from typing import Any, Literal, NamedTuple
 
 from kombu.exceptions import ChannelError, OperationalError
 
-from rowlock import App
-from rowlock.celery.adapter import adapters
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
 from rowlock.errors import ArgumentError
@@ -32,16 +30,16 @@ class Waiting(NamedTuple):
     remove: Callable[[], object]
 
 
-def move(app: App, url: str, queues: Collection[str], report: Callable[[Result, str], None]) -> Counter[Result]:
+def move(
+    publisher: Publisher, url: str, queues: Collection[str], report: Callable[[Result, str], None]
+) -> Counter[Result]:
     """Move all waiting tasks, and return how many were moved, skipped because their job exists, and left.
 
     `queues` names further queues, because RabbitMQ doesn't list them. `report` is called for each message, with the
     reason if it was left. Raises ArgumentError if the broker can't be reached, or if Celery workers answer on it.
     """
-    if (adapter := adapters.get(app)) is None:
-        raise ArgumentError("this application has no Celery tasks; call attach(celery, app) where you create them")
+    app, celery, counts = publisher.jobs.app, publisher.jobs.celery, Counter[Result]()
     app.load()
-    celery, counts = adapter.celery, Counter[Result]()
     if not url.startswith(("redis", "sentinel", "amqp", "pyamqp")):
         raise ArgumentError("the URL must name the old broker, and begin with redis:// or amqp://")
     with celery.connection_for_read(url) as connection:
@@ -57,7 +55,7 @@ def move(app: App, url: str, queues: Collection[str], report: Callable[[Result, 
         names = {*queues, *celery.amqp.queues, *app.declared_queues}
         messages = _in_redis if connection.transport.driver_type == "redis" else _in_rabbitmq
         for waiting in messages(connection, names):
-            result, why = _take(adapter.publisher, waiting)
+            result, why = _take(publisher, waiting)
             counts[result] += 1
             report(result, why)
     return counts

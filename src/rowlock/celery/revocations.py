@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from functools import wraps
@@ -21,8 +20,8 @@ from rowlock.errors import InvalidState, NotFound
 
 REMEMBER = "rowlock.celery.remember_revoked"
 ANNOUNCE = "rowlock.celery.announce_revoked"
-REMEMBER_S = float(os.environ.get("CELERY_WORKER_REVOKE_EXPIRES", "10800"))
-"""How long a revocation counts for messages that are sent later. The variable and the default are Celery's."""
+REMEMBER_S = 10_800
+"""How long a revocation counts for messages that are sent later. Celery's workers keep theirs as long."""
 
 
 def remember_revoked() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 from contextlib import closing
 from itertools import count
 from typing import Annotated
@@ -35,10 +34,6 @@ def move(
     Example:
       rowlock celery move redis://localhost:6379/0 shop:app
     """
-    if importlib.util.find_spec("celery") is None:
-        raise CommandError("Celery isn't installed; pip install 'rowlock[celery]'")
-    from rowlock.celery import move as mover
-
     seen = count(1)
 
     def report(result: str, why: str) -> None:
@@ -48,7 +43,9 @@ def move(
             output.note(f"{number:,} messages so far")
 
     with closing(application(app)) as loaded_app:
-        counts = mover.move(loaded_app, url, queue or (), report)
+        if (move_from_broker := loaded_app._hooks.move_from_broker) is None:
+            raise CommandError("this application has no Celery tasks; call attach(celery, app) where you create them")
+        counts = move_from_broker(url, queue or (), report)
     output.line(
         f"{counts['moved']:,} moved, {counts['skipped']:,} skipped because their jobs exist, {counts['left']:,} left"
     )

@@ -14,7 +14,6 @@ import msgspec
 from rowlock.errors import LeaseLost, NotShared, TransactionMisuse
 from rowlock.model.attachments import Attachment
 from rowlock.model.batches import Batch, batch_id
-from rowlock.model.outcomes import Outcome
 from rowlock.model.progress import checked_progress
 
 if TYPE_CHECKING:
@@ -263,11 +262,6 @@ class Context:
     def _set_arguments(self, arguments: Mapping[str, Any]) -> None:
         """Show the job's arguments. The worker calls this."""
         self.arguments = MappingProxyType(arguments)
-
-    def _returned(self, value: Any) -> None:
-        """Keep the handler's return value."""
-        if not issubclass(type(value), Outcome):
-            self.result = value
 
     def _join(self, transaction: Transaction) -> None:
         """Give the handler its transaction. The worker calls this."""

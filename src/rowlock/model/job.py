@@ -31,12 +31,13 @@ from rowlock.errors import (
     NotIncluded,
 )
 from rowlock.model.backoff import Backoff
+from rowlock.model.context import Context
 from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.late_argument import LateArgument
 from rowlock.model.limits import Limit, Template, fill
-from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze, ignore_result
+from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Retry, Snooze, ignore_result
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.payload.versions import Versions
 from rowlock.model.settings.settings import Settings
@@ -546,8 +547,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         outcome_of = ignore_result if self._kept_result is None else self._kept_result.outcome_of
 
         def ended(value: Any, context: Any) -> Any:
-            if context is not None:
-                context._returned(value)  # noqa: SLF001
+            if isinstance(context, Context) and not issubclass(type(value), Outcome):
+                context.result = value
             return outcome_of(value, payload_max)
 
         async def run_async(arguments: Arguments, context: Any) -> Any:

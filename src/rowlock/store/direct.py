@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import namedtuple
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple, NoReturn
 
@@ -41,7 +41,7 @@ def fetch(conn: Connection, statement: TextClause | TextualSelect, params: Mappi
     """
     if not _is_own(conn) or _is_watched(conn):
         result = conn.execute(statement, params)
-        return list(map(_row_class(*result.keys())._make, result.all()))
+        return _named(result.keys(), result.all())
     query = _query(statement, conn.dialect.paramstyle)
     values = params if query.order is None else tuple([params[name] for name in query.order])
     raw = conn.connection
@@ -62,8 +62,10 @@ def execute(conn: Connection, sql: str, params: Params) -> Result:
         return _send(conn, sql, params, 1)[0]
     result = conn.exec_driver_sql(sql, params)
     if not result.returns_rows:
-        return Result([], result.rowcount, result.lastrowid if conn.dialect.postfetch_lastrowid else None)
-    rows = list(map(_row_class(*result.keys())._make, result.all()))
+        return Result(
+            [], result.rowcount, result.lastrowid if getattr(conn.dialect, "postfetch_lastrowid", False) else None
+        )
+    rows = _named(result.keys(), result.all())
     return Result(rows, len(rows))
 
 
@@ -134,7 +136,7 @@ def _read(cursor: Any, statements: int) -> list[Result]:
         if number:
             _next_result(cursor)
         if columns := cursor.description:
-            rows = list(map(_row_class(*[column[0] for column in columns])._make, cursor.fetchall()))
+            rows = _named([column[0] for column in columns], cursor.fetchall())
             results.append(Result(rows, len(rows)))
         else:
             results.append(Result([], cursor.rowcount, getattr(cursor, "lastrowid", None)))
@@ -174,6 +176,10 @@ class _Query:
 
 
 _query = lru_cache(maxsize=256)(_Query)
+
+
+def _named(columns: Iterable[str], rows: Iterable[Any]) -> list[Any]:
+    return list(map(_row_class(*columns)._make, rows))
 
 
 @lru_cache(maxsize=64)

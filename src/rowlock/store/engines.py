@@ -111,7 +111,9 @@ def _engine(
             engine.pool._reset_on_return = reset_none  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         return engine
 
-    options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT", "for_claims": is_async}
+    options: dict[str, Any] = (
+        sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT", "for_claims": is_async}
+    )
     template = given or _from_url(db, is_async=is_async, **options) or plain_engine(db, target, **options)
     if given is None and not for_handlers and db.dialect.connector.driver_always_sends_rollback:
         # Skip the ROLLBACK round trip. Set an attribute, because SQLAlchemy before 2.0.43 rejects the argument.

@@ -195,9 +195,13 @@ class ConnectionDatabase(Database):
         return self.run(function, *args, **kwargs)
 
     @contextmanager
-    def transaction(self, conn: Connection) -> Generator[None]:
+    def transaction(self, conn: Connection, *, scripted: bool = False) -> Generator[None]:
         """Do nothing: each function has a savepoint already."""
         yield
+
+    def in_transaction(self, conn: Connection) -> bool:
+        """Return True. Otherwise a claim on MySQL would send BEGIN, which commits the test's transaction."""
+        return True
 
     @contextmanager
     def begin(self) -> Generator[Connection]:

@@ -43,9 +43,8 @@ def key_hash(key: str) -> str:
     return digest(key).hex()
 
 
-def _chunks(values: Collection[T]) -> Iterator[list[T]]:
-    ordered = sorted(values)
-    return batched(ordered, PAGE)
+def _chunks(values: Collection[T]) -> Iterator[Sequence[T]]:
+    return batched(sorted(values), PAGE)
 
 
 # --- calls --------------------------------------------------------------------------------------------------------

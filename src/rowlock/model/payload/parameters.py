@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import copy
 from inspect import Parameter
 from keyword import iskeyword
-from typing import Any, get_args, get_origin
+from typing import Any, cast, get_args, get_origin
 
 import msgspec
 
@@ -223,7 +223,8 @@ class Parameters(WireType[Arguments]):
                 raise wrong_json("an object", raw)
             keywords: Arguments = {}
             for name in filter(raw.__contains__, (var_kwargs, *surplus)):
-                more = raw.pop(name) if name == var_kwargs or marks[name] == VAR_KWARGS else {name: raw.pop(name)}
+                value = cast("Arguments", raw).pop(name)
+                more = value if name == var_kwargs or marks[name] == VAR_KWARGS else {name: value}
                 if type(more) is not dict or more.keys() & keywords.keys():
                     raise TypeMismatch(f"can't be added to **{var_kwargs}").under(name)
                 keywords |= more

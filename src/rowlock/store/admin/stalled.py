@@ -123,7 +123,7 @@ def unknown_due(conn: Connection, db: SqlContext, now: datetime, since: datetime
         if ranges := list(islice(due_ranges(conn, db, version, sample_id, now), MAX_RANGES)):
             row, count = min((each.first for each in ranges), key=lambda row: str(row.run_at)), 0
             for each in ranges:
-                count += each.count(conn, MAX_COUNTED - count)
+                count += each.count_up_to(conn, MAX_COUNTED - count)
             run_at = db.dialect.from_db(row.run_at)
             found.append(UnknownVersion(row.id, version.job, row.queue, run_at, count, version.job in names))
     return found

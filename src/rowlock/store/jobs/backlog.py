@@ -45,7 +45,7 @@ def _is_behind_backlog(conn: Connection, db: SqlContext, source: Source) -> bool
     now, count = database_now(conn, db), 0
     for version, sample_id in unknown:
         for each in due_ranges(conn, db, version, sample_id, now, source.queue):
-            if (count := count + each.count(conn, MIN_BACKLOG)) >= MIN_BACKLOG:
+            if (count := count + each.count_up_to(conn, MIN_BACKLOG)) >= MIN_BACKLOG:
                 return True
     return False
 
@@ -59,7 +59,7 @@ class DueRange(NamedTuple):
     """FROM, WHERE and an ORDER BY that puts the oldest first."""
     values: dict[str, Any]
 
-    def count(self, conn: Connection, limit: int) -> int:
+    def count_up_to(self, conn: Connection, limit: int) -> int:
         """Count the jobs, up to `limit`."""
         return fetch(conn, text(f"SELECT count(*) AS n FROM (SELECT 1 {self.sql} LIMIT {limit}) due"), self.values)[0].n
 
