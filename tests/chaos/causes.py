@@ -12,8 +12,6 @@ RECOVERY = 15.0
 """For how many seconds after its end a fault can have effects, such as a backoff or a statement that arrives late."""
 JITTER = 0.1
 """A beat that is late by less than this is no stall."""
-LIMITED_JITTER = 0.01
-"""The same in a queue with locks or limits. Their claims take turns, and each takes many round trips."""
 STALL = 0.5
 """The seconds of stalls that count as a cause. It takes 2 s without a renewal to lose a lease."""
 HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay"}
@@ -33,14 +31,14 @@ class Causes:
             self._beats[each.worker].append(each.at)
         self._sigterms = {each.worker: each.at for each in events["sigterm"]}
 
-    def of(self, worker: int, start: float, end: float, jitter: float = JITTER) -> str | None:
+    def of(self, worker: int, start: float, end: float) -> str | None:
         """Return what has disturbed the worker with this process id between these times, if anything has."""
         for fault in self._faults:
             if fault.start <= end and start <= fault.at + RECOVERY and self._concerns(fault, self._hosts.get(worker)):
                 return fault.kind
         if self._sigterms.get(worker, math.inf) <= end:
             return "shutdown"
-        return "stall" if self._stalled(worker, start, end, jitter) >= STALL else None
+        return "stall" if self._stalled(worker, start, end) >= STALL else None
 
     def of_anybody(self, start: float, end: float) -> bool:
         """Return whether anything has disturbed any worker between these times."""
@@ -70,10 +68,10 @@ class Causes:
             return fault.detail in (host, None)
         return fault.component == host or not fault.component.startswith("worker-")
 
-    def _stalled(self, worker: int, start: float, end: float, jitter: float) -> float:
+    def _stalled(self, worker: int, start: float, end: float) -> float:
         """Return for how many seconds the worker's beats were overdue. Before its first and after its last, all are."""
         beats = self._beats.get(worker, [])
         first, last = bisect_left(beats, start), bisect_right(beats, end)
         around = [beats[first - 1] if first else -math.inf, *beats[first:last], *(beats[last : last + 1] or [math.inf])]
         gaps = ((before + self._beat, after) for before, after in pairwise(around))
-        return sum(after - due for due, after in gaps if after - due > jitter)
+        return sum(after - due for due, after in gaps if after - due > JITTER)

@@ -10,7 +10,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
 from rowlock.store.database import Database as Store
-from rowlock.store.jobs import limited
+from rowlock.store.jobs import leases, limited
+from rowlock.store.lease_clock import monotonic
+from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import LIMITED, Claimed
 from support import busy
 from support.databases import Database
@@ -48,3 +50,16 @@ def test_claims_under_a_limit_are_serialized(jobs: JobTable, database: Database)
     assert [record.id for record in early.result(BOUND)] == [first]
     assert [record.id for record in late.result(BOUND)] == [other]
     assert jobs.row(second).state == "pending"
+
+
+def test_a_wait_for_the_limit_lock_is_no_part_of_the_lease(jobs: JobTable, database: Database) -> None:
+    # contract: L2
+    ids = jobs.add(wait_key=LIMITED, lock_name="one") + jobs.add()
+    source, holder = leases.JobLeases(jobs.source()), jobs.another()
+    with holder.engine().connect() as connection, holder.limit_lock(connection):
+        claim = in_background(lambda: jobs.another().run(source.claim, 2, Skip(limited=True)))
+        wait_for_waiters(database)
+        released = monotonic()
+    records = claim.result(BOUND)
+    assert [record.id for record in records] == ids
+    assert all(released <= record.leased_at <= monotonic() for record in records)

@@ -18,9 +18,9 @@ from sqlalchemy import make_url
 from rowlock import App, JobGroup
 from rowlock.model.job import Job
 from rowlock.model.settlement import Settlement
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth

@@ -15,7 +15,8 @@ import pytest
 from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
 from rowlock.model.context import StopReason
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.worker import clock, fault_points
+from rowlock.store import lease_clock
+from rowlock.worker import fault_points
 from rowlock.worker.attempts import attempt, stray_tasks
 from rowlock.worker.background_service import NoProgress
 from support.middleware import after, before
@@ -248,7 +249,7 @@ async def test_the_first_check_after_a_freeze_reports_the_lost_lease(
     def works(ctx: Context) -> None:
         ctx.raise_if_lost()
         effects.append("before")
-        monkeypatch.setattr(attempt, "monotonic", lambda: clock.monotonic() + 60)  # as long as the lease
+        monkeypatch.setattr(attempt, "monotonic", lambda: lease_clock.monotonic() + 60)  # as long as the lease
         ctx.raise_if_lost()
         effects.append("after")
 

@@ -12,10 +12,10 @@ from rowlock import Context, JobGroup
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
 from rowlock.store.jobs.leases import JobLeases
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Renewal
 from rowlock.types import Progress
 from rowlock.worker import fault_points
-from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import AttachmentBuffer
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
 from support.scripted import ScriptedDatabase, SlotsHarness
@@ -202,4 +202,16 @@ async def test_the_thread_survives_a_bug_and_stops_on_request() -> None:
     renewer.stop()
     async with asyncio.timeout(20):
         await renewer.ended
+    await holds.end()
+
+
+async def test_a_claim_that_waited_for_longer_than_the_lease_keeps_it() -> None:
+    """contract: L2"""
+    holds = Holds()
+    record = holds.harness.record(holds.job, leased_at=monotonic())
+    holds.harness.slots.start_claimed([record], sent=monotonic() - 600)
+    attempt = holds.harness.held[record.token]
+    await holds.kept.work()
+    assert not attempt.lost
+    assert attempt.deadline.renew_until > monotonic()
     await holds.end()

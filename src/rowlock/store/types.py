@@ -190,6 +190,8 @@ class Claimed(NamedTuple):
     """The job's `Suspicion`. Above 0, its previous attempt never finished, so it may have crashed its worker."""
     limited: bool = False
     """Whether the job has a lock or a limit. If so, its settlement can unblock other jobs."""
+    leased_at: float = float("-inf")
+    """A time of `lease_clock` after the claim's waits for locks, and before the lease began."""
 
 
 class FencedUpdate(NamedTuple):

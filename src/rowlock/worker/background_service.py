@@ -13,7 +13,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from rowlock.worker.clock import monotonic
+from rowlock.store.lease_clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, LONGEST_PAUSE_S, Pauses
 from rowlock.worker.monitoring.shortage import shortage_of

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from rowlock.model.attachments import Attachment
 from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed
-from rowlock.worker.clock import monotonic
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import LeaseRef
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service, supervised
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.loop_monitor import LoopMonitor
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth

@@ -7,12 +7,10 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-from chaos.causes import JITTER, LIMITED_JITTER
 from chaos.history import Execution, History, Row, group, pid_of
 from chaos.rules.base import Cases, Span, case, label, rule
 
 FINAL = {"succeeded", "dead", "cancelled"}
-LIMITED_QUEUES = {"limited", "limited_too", "paused"}
 
 
 @rule("jobs and rows that went on after a lost lease", minimum=3)
@@ -108,18 +106,15 @@ class Mishap(NamedTuple):
     what: str
     worker: int
     span: Span
-    queue: str | None
 
 
 def _mishaps(h: History) -> Iterator[Mishap]:
     for job in h.jobs.values():
         for each in h.failed_attempts[job.id]:
             if each.outcome == "lost":
-                # A worker counts the lease from when it sent the claim, which may have waited for a lock.
+                # A worker counts the lease from when it sent the statement, which may have arrived late.
                 span = h.local(each.started_at) - h.setup.lease, h.local(each.ended_at)
-                yield Mishap(
-                    f"{label(job)} lost the lease of attempt {each.attempt}", pid_of(each.worker), span, job.queue
-                )
+                yield Mishap(f"{label(job)} lost the lease of attempt {each.attempt}", pid_of(each.worker), span)
         if not h.requeues[job.item]:
             yield from _repeats(h, label(job), h.executions_by_job[job.id], h.items.get(job.item))
     for item in (item for item in h.committed_items if item.request.kind == "rows"):
@@ -136,7 +131,6 @@ def _repeats(h: History, where: str, runs: list[Execution], item: Row | None) ->
                 f"{where} started attempt {second.attempt} beside attempt {first.attempt}",
                 first.worker,
                 span,
-                first.queue,
             )
         elif not hung and first.outcome not in {"fail", "retry", "snooze", "error"}:
             # A transaction can get a pooled connection that a fault broke long ago.
@@ -145,12 +139,7 @@ def _repeats(h: History, where: str, runs: list[Execution], item: Row | None) ->
                 f"{where} ran again after attempt {first.attempt} ended with {first.outcome}",
                 first.worker,
                 span,
-                first.queue,
             )
-
-
-def _cause(h: History, worker: int, span: Span, queue: str | None) -> str | None:
-    return h.causes.of(worker, *span, LIMITED_JITTER if queue in LIMITED_QUEUES else JITTER)
 
 
 def _is_transactional(h: History, run: Execution) -> bool:
@@ -160,20 +149,20 @@ def _is_transactional(h: History, run: Execution) -> bool:
 @rule("lost leases and repeated runs")
 def causes(h: History) -> Cases:
     """Every lost lease and every repeated run had a cause"""
-    for what, worker, span, queue in _mishaps(h):
+    for what, worker, span in _mishaps(h):
         if span[1] >= h.faults_begin:
-            yield case(_cause(h, worker, span, queue), f"{what}, without a fault or a stall of worker {worker}", span)
+            yield case(h.causes.of(worker, *span), f"{what}, without a fault or a stall of worker {worker}", span)
 
 
 @rule("jobs that ran before the faults, on a worker that didn't stall", minimum=100, under_fault=0)
 def quiet(h: History) -> Cases:
     """Without faults, no lease was lost and no job ran twice"""
-    for what, worker, span, queue in _mishaps(h):
+    for what, worker, span in _mishaps(h):
         if span[1] < h.faults_begin:
-            yield case(_cause(h, worker, span, queue), f"{what}, before the first fault")
+            yield case(h.causes.of(worker, *span), f"{what}, before the first fault")
     for each in h.executions.values():
         span = each.start - h.setup.lease, (each.end or math.inf) + h.setup.lease
-        if span[1] < h.faults_begin and not _cause(h, each.worker, span, each.queue):
+        if span[1] < h.faults_begin and not h.causes.of(each.worker, *span):
             yield case(True, "", span)
 
 

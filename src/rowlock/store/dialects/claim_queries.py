@@ -116,7 +116,7 @@ SELECT * FROM (
     return text("\nUNION ALL".join(ranges))
 
 
-def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: int) -> Claimed:
+def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: int, leased_at: float) -> Claimed:
     """Convert a row returned by a claim to a `Claimed`."""
     key = row.key
     return Claimed(
@@ -137,6 +137,7 @@ def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect
         cancelled=row.cancelled,
         waited=waited,
         suspect=suspect,
+        leased_at=leased_at,
     )
 
 

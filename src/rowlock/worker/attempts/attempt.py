@@ -26,13 +26,13 @@ from rowlock.model.settlement import (
     is_outcome,
     not_an_outcome,
 )
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import middleware, reports
 from rowlock.worker.attempts.deadline import Deadline
 from rowlock.worker.attempts.handler import decode
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 from rowlock.worker.attempts.stray_tasks import current
-from rowlock.worker.clock import monotonic
 from rowlock.worker.forks import exit_if_forked
 from rowlock.worker.monitoring import outage
 from rowlock.worker.threads import RETRY_S
@@ -114,11 +114,12 @@ class Attempt:
         self.token = record.token
         self.series = owner.resources.tally.series(record.queue, record.job, owner.db.name)
         self.lease_s = record.lease_ms / 1000
-        # `claimed_at` is when the claim was sent, so the lease lasts at least until `renewed_at + lease_s`.
-        self.renewed_at = claimed_at
+        # The lease lasts at least until `renewed_at + lease_s`. `claimed_at` is when the claim was sent, and the claim
+        # may then have waited for a lock for longer than the lease.
+        self.renewed_at = max(claimed_at, record.leased_at)
         timeout_s = record.timeout_ms / 1000
         # One extra lease period allows for a delayed start.
-        self.deadline = Deadline(timeout_s, renew_until=claimed_at + self.lease_s * 2 + timeout_s)
+        self.deadline = Deadline(timeout_s, renew_until=self.renewed_at + self.lease_s * 2 + timeout_s)
 
     @property
     def closed(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rowlock.worker.clock import monotonic
+from rowlock.store.lease_clock import monotonic
 
 CLOSE_S = 0.0005
 """Timers can fire early, so a deadline within this tolerance counts as reached."""

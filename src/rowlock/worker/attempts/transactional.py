@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Protocol, cast
 
 from rowlock.errors import MissingDriver
 from rowlock.model.settlement import Cancelled, Interrupted, Raised, Returned, Settlement, is_outcome
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.stray_tasks import current
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 

@@ -7,8 +7,8 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from rowlock.store.lease_clock import monotonic
 from rowlock.worker.attempts.deadline import CLOSE_S
-from rowlock.worker.clock import monotonic
 
 if TYPE_CHECKING:
     from rowlock.worker.attempts.attempt import Attempt

@@ -6,12 +6,12 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.suspects import Admit
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed
 from rowlock.store.wakeups import BURST_GAP_S, GAP_S
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import MIN_POLL_S, Service, adaptive_interval
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 
 if TYPE_CHECKING:

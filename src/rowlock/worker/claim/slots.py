@@ -22,6 +22,7 @@ from rowlock.model.settlement import (
     retry_later,
     success,
 )
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts import reports
@@ -33,7 +34,6 @@ from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.background_service import NoProgress
 from rowlock.worker.claim.deadline_timer import DeadlineTimer
 from rowlock.worker.claim.slot_pool import PooledShare, SlotShare
-from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.events import Event

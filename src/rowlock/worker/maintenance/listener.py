@@ -8,9 +8,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rowlock.store.lease_clock import monotonic
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service, adaptive_interval
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 from rowlock.worker.threads import ThreadCall, Threads
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import seconds_until_work
 from rowlock.worker.background_service import Service
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, MovedJob, Peek
-from rowlock.worker.clock import monotonic
 
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.lock_sessions.connections import LockConnections

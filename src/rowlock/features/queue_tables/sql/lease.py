@@ -23,6 +23,7 @@ from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, MovedJob, Peek, Renewal, SettleResult
 
@@ -60,6 +61,7 @@ class LeasedRows:
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with guarded(conn, db) as guards, unit(conn, db):
+            leased_at = monotonic()
             rows = skip.suspects.among(lock_rows(conn, db, self.queue, limit, skip, guards), candidates.suspicion_of)
             if (
                 skip.suspects is Admit.ONE and self.queue.subscription.batch_size
@@ -78,7 +80,9 @@ class LeasedRows:
             self.queue.claiming_ids = ids
             changes |= settle.claim_changes(self.queue)
             conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
-        records = [claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows]
+        records = [
+            claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now)._replace(leased_at=leased_at) for row in rows
+        ]
         if self._token is None:
             self.forget([token for token in tuple(self._deadlines) if not self.queue.is_running(token)])
             own = (_LeaseIdentity((deadline,), self._next(row)) for row in rows)

@@ -16,6 +16,7 @@ from rowlock.store.dialects.postgresql import queries as postgresql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.dialects.postgresql.queries import cached_text
 from rowlock.store.dialects.time_columns import TimeColumns
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Candidate, Claimed, ClaimResult, FencedUpdate, Source
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class Citus(PostgreSQL):
     def _lock_and_start(
         self, conn: Connection, db: DialectContext, source: Source, lock: str, params: dict[str, Any]
     ) -> list[Claimed]:
+        leased_at = monotonic()
         if not (rows := fetch(conn, cached_text(lock), parameters(db, source) | params)):
             return []
         locked = {
@@ -76,7 +78,7 @@ class Citus(PostgreSQL):
             "cancelled": [row.id for row in rows if row.cancelled],
             "locked_at": rows[0].now,
         }
-        return self._claimed(self._run_claim(conn, db, source, sql.START, locked), source)
+        return self._claimed(self._run_claim(conn, db, source, sql.START, locked), source, leased_at)
 
     def fenced_update(
         self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False

@@ -24,6 +24,7 @@ from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S, Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.mysql import queries as sql
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
     READY,
     Candidate,
@@ -162,8 +163,17 @@ class ClaimHooks(Dialect):
 
 
 def _claimed(rows: Sequence[Any], source: Source, nonce: str) -> list[Claimed]:
+    """Convert locked rows. Their leases begin with a later statement."""
+    leased_at = monotonic()
     return [
-        claimed_from(row, source, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, suspect=row.suspect)
+        claimed_from(
+            row,
+            source,
+            token=f"{nonce}{row.id:x}",
+            waited=row.waited_us / 1e6,
+            suspect=row.suspect,
+            leased_at=leased_at,
+        )
         for row in rows
         if (row.job, row.fingerprint) in source.versions.lease_ms
     ]

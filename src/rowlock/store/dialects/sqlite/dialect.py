@@ -22,6 +22,7 @@ from rowlock.store.dialects.sqlite.enqueue import SQLiteEnqueue
 from rowlock.store.dialects.sqlite.errors import SQLiteErrors
 from rowlock.store.dialects.sqlite.file import DataVersion
 from rowlock.store.dialects.time_columns import SQLiteTimeColumns, TimeColumns
+from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
     PARAMETERS,
     Candidate,
@@ -86,6 +87,7 @@ class SQLite(Dialect):
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
+        leased_at = monotonic()
         params = parameters(db, source) | {"nonce": secrets.token_hex(12), "claimed_by": source.claimed_by}
         given = {f"given{n}": name for n, name in enumerate(source.given_leases)}
         params |= {"margin_ms": source.lease_margin_ms, **given}
@@ -96,7 +98,9 @@ class SQLite(Dialect):
             named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
             for row in direct.execute(conn, sql.take(room, len(given)), params | named).rows:
                 waited = (now - from_text(row.run_at)).total_seconds()
-                record = claimed_from(row, source, token=row.token, waited=waited, suspect=suspects[row.id])
+                record = claimed_from(
+                    row, source, token=row.token, waited=waited, suspect=suspects[row.id], leased_at=leased_at
+                )
                 if row.covering_ms > record.lease_ms:
                     record = record._replace(lease_ms=row.covering_ms)
                 claimed.append(record)
