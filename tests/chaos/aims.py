@@ -10,13 +10,14 @@ import re
 import signal
 import sqlite3
 import time
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
-import sqlalchemy as sa
+from sqlalchemy.pool import _ConnectionFairy
 
 from rowlock.worker import fault_points
 
@@ -59,34 +60,56 @@ def _take(path: Path) -> bool:
     return True
 
 
-def cut_statements(should_cut: Callable[[str], bool]) -> None:
-    """End the connection just before each statement of this process that `should_cut` chooses."""
+class _Cursor:
+    """A driver's cursor that calls `before` with each statement."""
 
-    def before(cursor: Any, statement: str, *arguments: Any) -> None:
+    def __init__(self, cursor: Any, before: Callable[[Any, str], None]) -> None:
+        self._wrapped, self._before = cursor, before
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wrapped, name)
+
+    def execute(self, statement: str, *arguments: Any, **options: Any) -> Any:
+        self._before(self._wrapped, statement)
+        return self._wrapped.execute(statement, *arguments, **options)
+
+    def executemany(self, statement: str, *arguments: Any, **options: Any) -> Any:
+        self._before(self._wrapped, statement)
+        return self._wrapped.executemany(statement, *arguments, **options)
+
+
+@contextmanager
+def cut_statements(url: str, should_cut: Callable[[str], bool]) -> Iterator[None]:
+    """End the connection just before each statement of this process that `should_cut` chooses.
+
+    This wraps the cursors of pooled connections. With a listener, Rowlock would send all statements through SQLAlchemy,
+    and the run wouldn't test what users run.
+    """
+
+    def before(cursor: Any, statement: str) -> None:
         if not should_cut(statement):
             return
-        dialect = arguments[-1].dialect.name
-        if dialect == "sqlite":
+        if url.startswith("sqlite"):
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
             raise error
-        kill = "SELECT pg_terminate_backend(pg_backend_pid())" if dialect == "postgresql" else "KILL CONNECTION_ID()"
+        kill = "SELECT pg_terminate_backend(pg_backend_pid())" if url.startswith("postgres") else "KILL CONNECTION_ID()"
         with suppress(Exception):  # each driver has its own error for this
             cursor.execute(kill)
 
-    for event in ("do_execute", "do_executemany", "do_execute_no_params"):
-        sa.event.listen(sa.Engine, event, before)
+    original = _ConnectionFairy.cursor
+    with patch.object(_ConnectionFairy, "cursor", lambda *a, **k: _Cursor(original(*a, **k), before)):
+        yield
 
 
 class Aims:
-    """A worker's side. It stops itself at the fault points in `own`, and cuts the statements in `shared`."""
+    """A worker's side. It stops itself at the fault points in `own`, and chooses to cut the statements in `shared`."""
 
     def __init__(self, own: Path, shared: Path) -> None:
         self._own, self._shared = own, shared
         self._points: Collection[str] = ()
         self._statements: Collection[str] = ()
         fault_points.hit = self._hit
-        cut_statements(self._should_cut)
 
     def refresh(self) -> None:
         self._points = [path.name for path in self._own.iterdir()]
@@ -97,6 +120,6 @@ class Aims:
         if aim in self._points and _take(self._own / aim):
             signal.raise_signal(signal.SIGSTOP)  # the run then kills the worker, or lets it go on
 
-    def _should_cut(self, statement: str) -> bool:
+    def should_cut(self, statement: str) -> bool:
         reached = (aim for aim in self._statements if re.match(STATEMENTS[aim], statement.lstrip(), re.DOTALL))
         return any(_take(self._shared / aim) for aim in reached)

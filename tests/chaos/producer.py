@@ -14,7 +14,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from chaos import aims, tables, workload
+from chaos import tables, workload
 from chaos.config import Config
 from chaos.effects import EffectsLog
 from chaos.targets import create_engine
@@ -45,7 +45,8 @@ class Abandon(Exception):
     """Leaves the block of a batch."""
 
 
-def _is_second_insert(statement: str) -> bool:
+def is_second_insert(statement: str) -> bool:
+    """Return whether the mode "cut" ends the connection before this statement."""
     if not getattr(_cut, "inserts_left", 0) or not statement.lstrip().startswith(("INSERT INTO", "WITH")):
         return False
     _cut.inserts_left -= "rowlock_" in statement
@@ -60,11 +61,6 @@ class Client:
         self.app = cleanup.enter_context(closing(workload.create_app(config)))
         self.engine = create_engine(config.url)
         cleanup.callback(self.engine.dispose)
-
-
-def enable_cuts() -> None:
-    """Make the mode "cut" work in this process."""
-    aims.cut_statements(_is_second_insert)
 
 
 class Producer:

@@ -16,14 +16,14 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from chaos import aims, scenarios, snapshot, tables, traffic, workload
 from chaos import config as numbers
-from chaos import scenarios, snapshot, tables, traffic, workload
 from chaos.config import Config
 from chaos.effects import EffectsLog
 from chaos.faults import Injector
 from chaos.fleet import Fleet, Host
 from chaos.network import Network
-from chaos.producer import Client, Producer, enable_cuts
+from chaos.producer import Client, Producer, is_second_insert
 from chaos.targets import Target, create_engine
 from rowlock import Backoff
 from support.own import CannotStart
@@ -92,7 +92,7 @@ class Run:
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         (scratch / "statements").mkdir()
         self._fleet = Fleet([self._start_host(number, scratch) for number in range(1, WORKERS + 1)], scratch)
-        enable_cuts()
+        cleanup.enter_context(aims.cut_statements(self._config.url, is_second_insert))
         self._client = Client(replace(self._config, url=self._network.add_client("producers")), cleanup)
         self._operator = Client(self._config, cleanup)
         self._producers: list[Producer] = []

@@ -14,7 +14,8 @@ from unittest.mock import patch
 
 import time_machine
 
-from chaos.aims import Aims
+from chaos.aims import Aims, cut_statements
+from chaos.config import Config
 from rowlock.cli import main
 from rowlock.features.retention import sweeper
 
@@ -39,4 +40,5 @@ if __name__ == "__main__":
     threading.Thread(target=follow, args=[Path(os.environ["CHAOS_SKEW"]), armed], daemon=True).start()
     patch.multiple(sweeper, FIRST_S=1.0, EVERY=timedelta(seconds=3), LONGEST_PAUSE_S=3.0).start()
     sys.argv = ["rowlock", "--debug", "run", "chaos.workload:from_environment()", *sys.argv[1:]]
-    main()
+    with cut_statements(Config.current().url, armed.should_cut):
+        main()
