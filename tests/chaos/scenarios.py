@@ -145,11 +145,10 @@ def retention(p: Producer) -> None:
             connection.execute(statement)
 
     for item, id in zip(items, ids, strict=True):
-        days = 6 if item is young else 8
-        times = {"created_at": ages[days]} | ({} if item in (waiting, running) else {"finished_at": ages[days]})
-        p.log.write(
-            "aged", item=item.id, days=days, **_call(execute, jobs.update().where(jobs.c.id == id).values(times))
-        )
+        days, finished = 6 if item is young else 8, item not in (waiting, running)
+        times = {"created_at": ages[days]} | ({"finished_at": ages[days]} if finished else {})
+        call = _call(execute, jobs.update().where(jobs.c.id == id).values(times))
+        p.log.write("aged", item=item.id, days=days, finished=finished, **call)
     for table in (tables.messages, tables.receipts):
         for days, status in ((6, "sent"), (8, "sent"), (8, "draft")):
             item = next(p.ids)

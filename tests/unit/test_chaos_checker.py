@@ -146,9 +146,11 @@ class Evidence:
         self.add("paused", "plain.1", 10, 11)
         self.log("gate", 9, name="its queue was paused", items=["paused"], start=5, end=9)
         self.log("result", 106, id="result", item="result", **call(106, "result"))
+        self.add("just finished", "retained", 10, 13)
+        self.log("aged", 12, item="just finished", days=8, finished=False, **call(12))
         for item, days in {"young": 6, "old": 8}.items():
             self.add(item, "retained", 10, 11)
-            self.log("aged", 12, item=item, days=days, **call(12))
+            self.log("aged", 12, item=item, days=days, finished=True, **call(12))
             self.log("old_row", 12, table="chaos_receipt", item=item, days=days, status="sent", **call(12))
         self.delete("old")
         self.insert("chaos_receipt", item="young")
@@ -364,6 +366,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "results: a wrong failure": lambda e: e.event("result", "result").update(error="JobFailed"),
     "results: kept too briefly": lambda e: e.tables["rowlock_result"][0].update(expires_at=106),
     "retention: a young job is deleted": lambda e: e.delete("young"),
+    "retention: a job is deleted just after its end": lambda e: e.delete("just finished"),
     "retention: an old job stays": lambda e: e.insert("rowlock_job", **e.rows["old"]),
     "retention: an unfinished job is deleted": lambda e: e.event("end", "old").update(outcome="dead"),
     "retention: a row isn't archived": lambda e: e.tables["chaos_old_receipt"].clear(),

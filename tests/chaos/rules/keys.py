@@ -49,6 +49,7 @@ def _still_had_its_key(h: History, job: Row, request: Request) -> bool:
 def debounce(h: History) -> Cases:
     """Debounced calls were merged, and the newest arguments ran last"""
     jobs = group(h.jobs_by_name["debounced"], lambda job: job.key)
+    sent, unanswered = group(h.items.values(), lambda each: each.key), {each.id for each in h.events["error"]}
     for key, calls in group(
         (each for each in h.committed_items if each.name == "debounced"), lambda each: each.key
     ).items():
@@ -67,10 +68,10 @@ def debounce(h: History) -> Cases:
         yield from (each._replace(span=None) for each in concurrency(h, jobs[key], 1, f"the key {key}"))
         items = [each.item for each in ran]
         yield case(len(items) == len(set(items)), f"the key {key} ran a call twice: {items}")
+        # A call without a reply leaves no trace once it is merged, but `debounce_max` counts from it.
+        began = min(each.request.at for each in sent[key] if each.request.committed or each.request.id in unanswered)
         for each in ran:
-            early = (
-                min(h.items[each.item].request.at + first.debounce, first.request.at + first.debounce_max) - each.start
-            )
+            early = min(h.items[each.item].request.at + first.debounce, began + first.debounce_max) - each.start
             yield case(early <= 0.02, f"the key {key} ran {each.item} {early:.3f} s early")
         if ran and not h.causes.of_anybody(*span):
             late = h.local(ran[0].run_at) - first.request.end - first.debounce_max

@@ -34,8 +34,9 @@ def _jobs(h: History) -> Cases:
         call, exists = aged.get(item.id), bool(h.jobs_by_item[item.id])
         ended = [each.end for each in h.executions_by_item[item.id] if each.returned]
         span = (call.sent, call.sent + SWEPT_WITHIN) if call else None
-        if not (call and call.days > DAYS and ended):
-            yield case(exists, f"{item.id} was deleted, although it was young, dead or unfinished", span)
+        # A job that finishes during the run stays for an hour, however old it is.
+        if not (call and call.days > DAYS and call.finished and ended):
+            yield case(exists, f"{item.id} was deleted, although it was young, dead or not finished for long", span)
         elif not call.error and _was_due(h, max(call.answered, *ended)):
             yield case(not exists, f"{item.id} succeeded and is {call.days} days old, but wasn't deleted", span)
 
