@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from chaos.aims import cut_statements
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.model.settlement import success
@@ -211,3 +212,15 @@ async def test_a_claim_works_where_several_statements_are_refused(table: JobTabl
         claimed, settled = await db.arun(settle_and_claim, table.source(), 2, Admit.ONE, [success(*held[:2])])
     assert ([record.id for record in claimed], settled) == (pending, {held.id})
     assert table.states() == ["succeeded", "running", "running"]
+
+
+async def test_a_chaos_run_cuts_statements_on_the_short_way(migrated_database: Database, executed: list[str]) -> None:
+    async with opened(migrated_database.url) as db:
+        await db.arun(lambda conn, _: direct.fetch(conn, ONE, {}))
+        executed.clear()
+        with (
+            cut_statements(str(migrated_database.url), lambda sql: sql == ONE.text),
+            pytest.raises(DatabaseUnavailable),
+        ):
+            await db.arun(lambda conn, _: direct.fetch(conn, ONE, {}))
+    assert ONE.text not in executed
