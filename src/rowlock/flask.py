@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from io import BytesIO
 from string import punctuation
 from typing import TYPE_CHECKING, Any, cast
@@ -26,6 +27,7 @@ from rowlock.model.validation import shown
 from rowlock.store.database import Database
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.attempts.transactional import open_here
+from rowlock.worker.lifespan import Opener
 
 if TYPE_CHECKING:
     from flask_sqlalchemy import SQLAlchemy
@@ -34,8 +36,8 @@ if TYPE_CHECKING:
 class Rowlock(App):
     """An `App` for Flask. Create it once at the top of a module, and call `init_app` in your factory.
 
-    Each attempt runs in a new application context, also your middleware. In a sync job with
-    `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success.
+    Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own. In a sync
+    job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success.
 
     Args:
         app: The Flask application, if you have no factory.
@@ -51,6 +53,8 @@ class Rowlock(App):
         super().__init__(**options)
         self._site = site_of(caller())
         self.middleware(self._app_context)
+        if options.get("lifespan") is not None:
+            self._open_state = partial(self._lifespan_in_context, self._open_state)
         if app is not None:
             self.init_app(app)
 
@@ -109,6 +113,15 @@ class Rowlock(App):
                 target = app.extensions["sqlalchemy"].engine
         # Lazy, so that tests on an in-memory SQLite database work as long as they enqueue nothing.
         return configured(target, others, settings, self._features, lazy=True)
+
+    @asynccontextmanager
+    async def _lifespan_in_context(self, lifespan: Opener) -> AsyncGenerator[object]:
+        app = self._per_app.current()
+        with app.app_context():
+            async with lifespan() as state:
+                if (db := app.extensions.get("sqlalchemy")) is not None:
+                    db.session.remove()  # or a query would leave its transaction open as long as the worker runs
+                yield state
 
     @contextmanager
     def _app_context(self, _ctx: Context) -> Generator[None]:

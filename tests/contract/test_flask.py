@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
@@ -24,8 +26,9 @@ class Note(db.Model):
 
 
 class Site:
-    def __init__(self) -> None:
-        self.jobs = Rowlock(max_attempts=2, timeout="30s", settings={"job": {"poll_ms": 10, "retry_base_ms": 1}})
+    def __init__(self, **options: Any) -> None:
+        settings = {"job": {"poll_ms": 10, "retry_base_ms": 1}}
+        self.jobs = Rowlock(max_attempts=2, timeout="30s", settings=settings, **options)
         self.apps: list[Flask] = []
 
     def create_app(self, url: object, *, migrate: bool = True) -> Flask:
@@ -42,8 +45,8 @@ class Site:
 
 
 @pytest.fixture
-def site(database: Database) -> Iterator[Site]:
-    made = Site()
+def site(database: Database, request: pytest.FixtureRequest) -> Iterator[Site]:
+    made = Site(**getattr(request, "param", {}))
     yield made
     made.jobs.close()
     for app in made.apps:
@@ -71,6 +74,32 @@ def test_each_job_has_a_new_context_of_its_own_application(site: Site, database:
     assert sorted(seen) == [("site0", 1, 1), ("site0", 3, 3)]
     with second.app_context():
         assert not site.jobs.jobs.list().items
+
+
+@asynccontextmanager
+async def write_notes() -> AsyncIterator[dict[str, Any]]:
+    db.session.add(Note(id=1))
+    db.session.commit()
+    yield {"notes": db.session.scalars(sa.select(Note.id)).all(), "session": db.session()}
+    db.session.add(Note(id=2))
+    db.session.commit()
+
+
+@pytest.mark.parametrize("site", [{"lifespan": write_notes}], indirect=True, ids=["lifespan"])
+def test_the_lifespan_has_a_context_and_keeps_no_transaction_open(site: Site, database: Database) -> None:
+    seen = []
+
+    @site.jobs.job(name="read")
+    def read(ctx: Context) -> None:
+        seen.append((ctx.state["notes"], ctx.state["session"].in_transaction()))
+
+    app = site.create_app(database.sync_url)
+    read.enqueue()
+    with site.jobs.worker_thread():
+        wait_until(lambda: seen)
+    assert seen == [([1], False)]
+    with app.app_context():
+        assert sorted(db.session.scalars(sa.select(Note.id))) == [1, 2]
 
 
 @pytest.mark.parametrize("raises_outcome", [False, True])

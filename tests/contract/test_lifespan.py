@@ -79,7 +79,7 @@ def test_threaded_workers_and_test_drains_run_the_lifespan(app_factory: Callable
 
 
 async def test_nothing_is_claimed_if_the_lifespan_fails_to_open(
-    app_factory: Callable[..., App], jobs: JobGroup, ping: Any
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K6
     @asynccontextmanager
@@ -92,6 +92,7 @@ async def test_nothing_is_claimed_if_the_lifespan_fails_to_open(
     with pytest.raises(OSError, match="no route"):
         async with app.worker():
             pass
+    assert "the worker can't start, because the lifespan of App(…) failed" in caplog.text
     assert app.jobs.get(record.id).state == "pending"
     await app.aclose()
 

@@ -60,6 +60,7 @@ class Lifespan:
             await end_all([task])
             raise
         if not opened.done():
+            log.error("the worker can't start, because the lifespan of App(…) failed")
             await task  # re-raises the lifespan's exception
         why = "the lifespan of App(…) ended, so ctx.state is no longer usable"
         task.add_done_callback(lambda _: None if self._over.is_set() else on_stuck(why))
