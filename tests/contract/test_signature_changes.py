@@ -91,6 +91,20 @@ def test_a_deploy_and_a_rollback_lose_no_job_and_mix_up_no_argument(make_app: An
     assert tuple((old.got | new.got)[each.id] for each in left) == new_calls
 
 
+def test_a_damaged_payload_of_an_earlier_signature_is_corrupt(make_app: Any, engine: sa.Engine) -> None:
+    # contract: S4
+    old, new = Version(make_app, "a: int"), Version(make_app, "a: int, b: int = 0")
+    made = {payload: old.jobs[0].enqueue(7) for payload in ("{oops", "[7]")}
+    with engine.begin() as connection:
+        for payload, each in made.items():
+            connection.execute(
+                sa.text("UPDATE rowlock_job SET payload = :p WHERE id = :id"), {"p": payload, "id": each.id}
+            )
+    with new.app.worker_thread():
+        new.wait(list(made.values()), State.BLOCKED)
+    assert {new.app.jobs.get(each.id).error_category for each in made.values()} == {"corrupt_payload"}
+
+
 def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> None:
     # contract: J9 J10 S7
     before = ["a: Id[A]", "a: int", "a: int", "a: int, b=1", "a"]

@@ -113,6 +113,14 @@ class WireType(Generic[T]):
         ) from None
 
 
+def is_json_object(payload: bytes | str) -> bool:
+    """Return True if a stored payload is a JSON object, whatever its fields are."""
+    try:
+        return isinstance(_from_json(bytes_of(payload)), dict)
+    except (TypeMismatch, UnicodeError, msgspec.MsgspecError, RecursionError):
+        return False
+
+
 def bytes_of(payload: Any) -> bytes:
     """Convert a payload from the driver to bytes. Raises `TypeMismatch`, or `UnicodeError` for a lone surrogate.
 

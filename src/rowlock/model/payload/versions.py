@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EnqueueValueError
 from rowlock.model.job_options import Earlier
+from rowlock.model.payload.codec import is_json_object
 from rowlock.model.payload.fingerprint import marks_of, without_marks
 from rowlock.model.payload.parameters import UNNAMED, Arguments, Parameters
 from rowlock.model.signature import names_around, read_parameters
@@ -94,7 +95,7 @@ class Versions:
         try:
             arguments = reader.decode(payload)
         except CorruptPayload as error:
-            if reader.fingerprint == signature:
+            if reader.fingerprint == signature or not is_json_object(payload):  # no other signature would read it
                 raise
             raise SchemaMismatch(*error.args) from None
         upgrade = self._upgrades.get(reader.fingerprint)
