@@ -102,11 +102,11 @@ class Announcer(Service):
             blocked = await self.query(db.arun_if_due(block_unknown, registry.versions, self._unknown_ms))
             if blocked:
                 log.warning(
-                    "database %r: blocked %s, because no running program has known their name and signature for %g s; "
-                    "deploy a program that does, then run `rowlock jobs replay --runnable`",
+                    "database %r: blocked %s, because no running program knows their name and signature "
+                    "(job.unknown_ms is %d); deploy a program that does, then run `rowlock jobs replay --runnable`",
                     db.name,
                     counted(len(blocked), "job"),
-                    self._unknown_ms / 1000,
+                    self._unknown_ms,
                 )
                 self._resources.events.emit_moved(blocked, db.name, self._resources.tally)
         return min(self._pause_s, POLL_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
