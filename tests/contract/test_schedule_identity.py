@@ -208,6 +208,7 @@ async def test_a_worker_warns_of_a_schedule_with_two_names(site: Site, caplog: p
 # --- undeclared time (T16) --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.foundation("Runs are skipped for the time in which workers ran the job without declaring its schedule")
 @pytest.mark.parametrize(
     ("between", "runs"),
     [
