@@ -85,7 +85,7 @@ class BatchStatus:
     purged: int
     """Dead or blocked jobs that somebody has purged."""
     blocked: int
-    """Jobs that keep the batch open until somebody releases, replays or purges them."""
+    """Jobs that keep the batch open until somebody replays or purges them."""
     waiting: int
     """Pending and running jobs."""
     waits_for: int | None
