@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session
 
-_NO_HEADERS: Mapping[str, str] = MappingProxyType({})
+_EMPTY: Mapping[str, str] = MappingProxyType({})
 
 
 class StopReason(StrEnum):
@@ -132,7 +132,7 @@ class Context:
         self.queue = queue
         self.run_at = run_at
         self.state = state
-        self.arguments = _NO_HEADERS
+        self.arguments = _EMPTY
         self.result = None
         self._headers = headers
         self.database = database
@@ -300,10 +300,10 @@ Middleware: TypeAlias = Callable[[Context], AbstractContextManager[Any] | Abstra
 def headers_of(headers: object) -> Mapping[str, str]:
     """Return a job's headers, read-only. They are empty if the stored value is invalid."""
     if headers is None:
-        return _NO_HEADERS
+        return _EMPTY
     if isinstance(headers, Mapping):
         return MappingProxyType(dict(cast("Mapping[str, str]", headers)))
     try:
         return MappingProxyType(msgspec.json.decode(cast("str | bytes", headers), type=dict[str, str]))
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        return _NO_HEADERS
+        return _EMPTY

@@ -442,7 +442,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self._kept_result = result
         """The codec of the job's results. None without `keep_result`."""
         self._can_be_typed = True
-        """False for Django's tasks, where annotations have no effect. The strict rules for types skip those."""
+        """False for Django's and Celery's tasks, which ignore annotations. Strict type and lease rules skip them."""
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} ({PurePath(self.file).name}:{self.line})>"

@@ -39,7 +39,9 @@ class Admit(Enum):
     @property
     def max_suspicion(self) -> Suspicion:
         """The highest suspicion that the claim may take."""
-        return {Admit.NONE: Suspicion.NONE, Admit.SHARED: Suspicion.SHARED}.get(self, Suspicion.ISOLATED)
+        if self is Admit.NONE:
+            return Suspicion.NONE
+        return Suspicion.SHARED if self is Admit.SHARED else Suspicion.ISOLATED
 
     def after(self, taken: Iterable[int]) -> Admit:
         """Return what the claim may still take, after it has taken records with these suspicions."""

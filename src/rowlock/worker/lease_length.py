@@ -38,7 +38,7 @@ class DeclaredHandler(Protocol):
 
 
 def is_strict(job: Job[Any, Any], settings: Settings) -> bool:
-    """Return whether the strict rules for leases apply. Django's tasks and Celery's keep their habits."""
+    """Return whether the strict rules for leases apply. They don't apply to Django's and Celery's tasks."""
     return settings.job.strict and job._can_be_typed
 
 

@@ -124,8 +124,7 @@ class RenewedLeases(Service):
         await self.db.aclose()
 
     def _batches(self, attempts: Sequence[Attempt]) -> Iterable[Sequence[Attempt]]:
-        max_batch = self.db.dialect.max_batch
-        return batched(attempts, max_batch)
+        return batched(attempts, self.db.dialect.max_batch)
 
     async def _renew(self, batch: Sequence[Attempt]) -> None:
         sent = monotonic()

@@ -11,7 +11,7 @@ from rowlock.store import schema
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
-MAX_ID = 2**62
+_MAX_VALID_ID = 2**62
 """Higher ids are ignored. They come from a damaged row, and would use up the sequence."""
 _OUTLIVE_THEIR_JOB = [
     column for table in schema.metadata.tables.values() for column in table.c if column.info.get("outlives_job")
@@ -27,7 +27,7 @@ def behind(conn: Connection, db: SqlContext) -> dict[str, int]:
             continue
         columns = (serial, *_OUTLIVE_THEIR_JOB) if table is schema.job else (serial,)
         row = conn.execute(
-            select(*(select(func.max(column)).where(column < MAX_ID).scalar_subquery() for column in columns))
+            select(*(select(func.max(column)).where(column < _MAX_VALID_ID).scalar_subquery() for column in columns))
         ).one()
         highest = max(value or 0 for value in row)
         # The sequence is read last, so concurrent inserts can't make it look behind.

@@ -288,7 +288,7 @@ async def _migrate(db: Database) -> list[str]:
 
 async def _installation(db: Database, seconds: float, *, automatic: bool) -> str:
     """Return the id of Rowlock's tables. `seconds` limits only the wait for the first answer."""
-    if not db.dialect.one_writer:
+    if db.dialect.has_server:
         await _reach(db, seconds)
     if automatic and (made := await _migrate(db)):
         log.info("database %r: %s Rowlock's tables", db.name, "made" if "rowlock_job" in made else "upgraded")
