@@ -46,7 +46,7 @@ Arguments = dict[str, Any]
 
 UNNAMED = "_input"
 """The placeholder name for the handler's first parameter, in a job declared with `declare(input=…)`."""
-WRAPPER_KWARGS = "_kwargs"
+WRAPPER_KWARGS = "_decorator_kwargs"
 """The name of a `**kwargs` that only stands for a decorator's unknown keywords. The function may refuse them."""
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
