@@ -43,6 +43,8 @@ from rowlock.worker.monitoring.error_log import log
 
 _lock = ProcessLock()
 _app: DjangoApp | None = None
+_in_hooks: list[DjangoApp] = []
+"""The new application while its hooks run. Only the thread that holds `_lock` sees it."""
 
 
 class DjangoApp(App):
@@ -253,9 +255,14 @@ def get_app() -> DjangoApp:
     config = get_config()
     if _app is None or _app.config != config:
         with _lock:
+            if _in_hooks:
+                return _in_hooks[0]
             if _app is None:
-                created = DjangoApp()
-                run_hooks(created)
+                _in_hooks.append(created := DjangoApp())
+                try:
+                    run_hooks(created)
+                finally:
+                    _in_hooks.clear()
                 _app = created
             elif _app.config != config:
                 _app.reconfigure()

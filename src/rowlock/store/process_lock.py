@@ -7,17 +7,17 @@ import threading
 
 
 class ProcessLock:
-    """A `threading.Lock` for each process.
+    """A `threading.RLock` for each process.
 
     If another thread holds a plain lock during a fork, it stays locked in the child forever. `os.register_at_fork`
     isn't enough, because uWSGI forks without calling those hooks.
     """
 
     def __init__(self) -> None:
-        self._locks: dict[int, threading.Lock] = {}
+        self._locks: dict[int, threading.RLock] = {}
 
     def __enter__(self) -> None:
-        self._locks.setdefault(os.getpid(), threading.Lock()).acquire()
+        self._locks.setdefault(os.getpid(), threading.RLock()).acquire()
 
     def __exit__(self, *_: object) -> None:
         self._locks[os.getpid()].release()
