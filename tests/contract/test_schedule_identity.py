@@ -256,3 +256,21 @@ async def test_a_schedule_belongs_to_its_current_job(site: Site) -> None:
     await site.step(20, await site.start(program()))
     await site.start(program("s", job="other"))
     assert site.runs() == [10, 20]
+
+
+@any_database
+async def test_an_outage_is_not_undeclared_time(site: Site) -> None:
+    # contract: T16
+    declaring, other = await site.start(program("s")), await site.start(program())
+    other.health.failed(TimeoutError())
+    await site.step(65, other)  # it reconnects first, and the outage has expired all heartbeats
+    other.health.worked()
+    await site.step(10, other)
+    await site.step(10, declaring)
+    assert site.runs() == [10, 20, 30, 40, 50, 60, 70, 80]
+
+    await declaring.leave()
+    await site.step(10, other)
+    await site.step(20, other)
+    await site.start(program("s"))
+    assert site.runs()[8:] == [90]  # 30 s after the outage, runs are skipped again

@@ -86,7 +86,7 @@ class Dispatcher:
         self._with_hooks = with_hooks
         self._job_names = {name for job in jobs for name in job.names}
         self.started_at: datetime | None = None
-        """When the worker started, by the database's clock."""
+        """When the worker started, by the database's clock. After an outage, when all workers should be back."""
 
     def dispatch(
         self,
@@ -192,7 +192,8 @@ class Dispatcher:
             return []
         live = heartbeats.live_versions(conn, now)
         gone = [row for row in rows if heartbeats.version(row.name, row.fingerprint) not in live]
-        return [row.name for row in gone if changes.skip(conn, row, self.started_at or now, now)]
+        since = min(self.started_at or now, now)
+        return [row.name for row in gone if changes.skip(conn, row, since, now)]
 
     def _suspend(
         self, conn: Connection, unresolved: Sequence[tuple[ScheduleRow, Fault]], now: datetime

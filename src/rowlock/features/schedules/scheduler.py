@@ -69,6 +69,8 @@ class Scheduler(Service):
         if self._dispatcher.started_at is None:
             await self._warn_of_duplicates()
             self._dispatcher.started_at = now
+        elif self.health.is_failing:  # the outage may have expired the heartbeats of workers that are still alive
+            self._dispatcher.started_at = now + heartbeats.TIMEOUT
         self._clock_offset = now - self.db.clock.host_now()
         if self._resolver.declared and _has_passed(heartbeats.INTERVAL, self._heartbeat_at, now):
             await self.query(self.db.arun(heartbeats.write, self._id, self._resolver.declared))
