@@ -264,6 +264,17 @@ def test_an_unreadable_call_hides_no_other_call_of_its_key(shop: Shop) -> None: 
     assert [row.token for row in shop.rows(sa.select(schema.debounce))] == ["newer"]
 
 
+@pytest.mark.parametrize("column", ["request", "job_names"])
+def test_an_unreadable_call_does_not_hide_the_job_that_it_created(shop: Shop, column: str) -> None:  # contract: W7
+    shop.work.using(key="now", debounce="1ms").enqueue("now")
+    later = shop.work.using(key="later", debounce="1h").enqueue("later")
+    shop.execute(schema.debounce.update(), {column: "{}"})
+    before = shop.rows(sa.select(schema.debounce).order_by("id"))
+    shop.run_until({"now"})
+    assert shop.app.jobs.get(later.id).state == "pending"
+    assert shop.rows(sa.select(schema.debounce).order_by("id")) == before
+
+
 def test_a_put_repairs_an_unreadable_schedule(shop: Shop) -> None:  # contract: W7
     shop.use_everything("digest")
     shop.execute(schema.schedule.update(), {"backlog": "x", "recent_ids": "x"})

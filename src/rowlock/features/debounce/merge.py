@@ -51,6 +51,7 @@ class Merge:
         self._release, self._promote = release, promote
         self._seen: set[int] = set()
         self._obsolete: list[int] = []
+        self._unreadable: list[Any] = []
         self.merged: set[int] = set()
         """The ids of the rows that were handled. Rows are skipped while they or their job are locked."""
         self.promotable: set[str] = set()
@@ -74,6 +75,8 @@ class Merge:
                 self._merge(burst, found, None)
             elif found.id in locked and found.id not in newer:
                 self._merge(burst, found, locked[found.id])
+        if self._release:
+            self._release_jobs_of_unreadable(except_ids=pending)
         sql.delete_rows(self._conn, self._db, self._obsolete)
         return self
 
@@ -81,7 +84,9 @@ class Merge:
         seen = sql.rows_of(self._conn, key_hashes)
         self._seen = {row.id for row in seen}
         locked = sql.lock_rows(self._conn, self._db, self._seen)
-        groups = _by_job_and_key(sql.with_job_names(self._db, seen))
+        named = sql.with_job_names(self._db, seen)
+        self._unreadable += [locked[id] for id in locked.keys() - {row.id for row, _ in named}]
+        groups = _by_job_and_key(named)
         return self._bursts([locked[id] for id in ids] for ids in groups if all(id in locked for id in ids))
 
     def _bursts(self, groups: Iterable[list[Any]]) -> list[_Burst]:
@@ -96,9 +101,18 @@ class Merge:
                     by_last[last.id] = rows, last
             calls = sql.calls_of(self._conn, self._db, by_last)
             bursts += [_Burst(*by_last[id], call) for id, call in calls.items()]
-            unreadable = (each for id, each in by_last.items() if id not in calls)
+            unreadable = [each for id, each in by_last.items() if id not in calls]
+            self._unreadable += [last for _, last in unreadable]
             groups = [[row for row in rows if row.token != last.token] for rows, last in unreadable]
         return bursts
+
+    def _release_jobs_of_unreadable(self, except_ids: Collection[int]) -> None:
+        """Release the jobs that only an unreadable call holds. They have its arguments, and their `run_at` applies."""
+        ids = {id for id in map(applied_to, self._unreadable) if isinstance(id, int)}  # SQLite can store any type
+        for job in sql.jobs_of(self._conn, self._db, ids.difference(except_ids), lock=True).values():
+            if job.wait_key in {sql.HELD, sql.HELD_AGAIN}:
+                sql.update_job(self._conn, job.id, {"wait_key": _wait_key(job.lock_name, job.limit_name)})
+                self.queues.add(job.queue)
 
     def _find_active(self, bursts: Iterable[_Burst]) -> dict[tuple[str, str], KeyedJob]:
         keys: dict[tuple[str, ...], list[str]] = {}
@@ -115,7 +129,7 @@ class Merge:
             if (is_held and applied == job.id) or (applied is None and _can_take(job, burst.call)):
                 self._apply(burst, job)
                 return
-            # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies..
+            # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies.
             if is_held:
                 sql.update_job(self._conn, job.id, {"wait_key": _wait_key(job.lock_name, job.limit_name)})
         if applied is not None:  # that job has ended, or an operator has made it due
