@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from rowlock import App, Context, Enqueued, JobGroup, Retry, State
-from rowlock.errors import DeclarationError, EncodeError
+from rowlock.errors import DeclarationError, EncodeError, InvalidState
 from rowlock.testing import TestApp
 from support.waiting import wait_until
 
@@ -114,3 +114,24 @@ def test_hooks_declare_late_jobs_and_surround_the_worker(app_factory):
     with app.worker_thread():
         wait_until(lambda: "job" in seen)
     assert seen == ["before", "job", "after"]
+
+
+@pytest.mark.parametrize("options", [{}, {"transactional": True}, {"keep_result": "1h"}], ids=str)
+def test_a_job_drops_its_arguments_when_it_succeeds(app_factory, options):
+    # contract: Y8
+    app = app_factory()
+
+    @app.job(name="reset", max_attempts=1, timeout=30, drop_arguments=True, **options)
+    def reset(token: str):
+        if token == "bad":
+            raise ValueError
+        return 7 if "keep_result" in options else None
+
+    *good, bad = [reset.enqueue(token).id for token in [*["secret"] * 6, "bad"]]
+    with app.worker_thread():
+        wait_until(lambda: all(job.finished_at for job in app.jobs.list().items))
+    assert {(app.jobs.get(id).state, app.jobs.payload(id)) for id in good} == {("succeeded", b"")}
+    assert b"bad" in app.jobs.payload(bad)
+    with pytest.raises(InvalidState, match="arguments were erased"):
+        app.jobs.rerun(good[0])
+    assert (app.jobs.rerun(job="reset").count, app.jobs.replay(bad).count) == (0, 1)

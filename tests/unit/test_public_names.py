@@ -56,7 +56,7 @@ PUBLIC = {
         aenqueue aenqueue_many aliases apply_async await_result backoff database dedupe_for dedupe_ms defer defer_async
         delay enqueue enqueue_many executor expires file fingerprints handler has_handler is_async lease limit line lock
         max_attempts module name names overrun prepare priority queue result retry_on schedule send timeout timeout_ms
-        transactional using wait_result wants_context where count_interruptions soft_timeout
+        transactional using wait_result wants_context where count_interruptions soft_timeout drop_arguments
     """,
 }
 

@@ -87,7 +87,7 @@ class StoredJobs:
         return await self._database(database).aread(in_snapshot(records.get), checked_id(id))
 
     def payload(self, id: int, *, database: str | None = None) -> bytes:
-        """Return one job's payload as it is stored. It may contain secrets.
+        """Return one job's payload as it is stored. It may contain secrets. `drop_arguments` leaves it empty.
 
         Args:
             id: The job's id, as in `Enqueued`.
@@ -349,7 +349,7 @@ class StoredJobs:
         Raises:
             ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
             NotFound: There is no job with this `id`.
-            InvalidState: The job with this `id` hasn't succeeded.
+            InvalidState: The job with this `id` hasn't succeeded, or has `drop_arguments`. A filter skips such jobs.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
         return run(*self._change(Action.RERUN, id, **options), connection, who="jobs.rerun")

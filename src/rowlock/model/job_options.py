@@ -51,6 +51,8 @@ class DeclareOptions(TypedDict, total=False):
     """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
     count_interruptions: bool
     """Count an attempt that a shutdown or an outage interrupts. With `max_attempts=1`, a job never starts twice."""
+    drop_arguments: bool
+    """Erase the stored arguments when the job succeeds, for example a token. Such a job can't be rerun."""
     aliases: Sequence[str]
     """Earlier names of the job. Calls that were stored under them still belong to it."""
     accepts: Sequence[Earlier]
@@ -118,6 +120,7 @@ class Policy:
     soft_timeout: timedelta | None
     retry_on: tuple[type[BaseException], ...] | None
     count_interruptions: bool
+    drop_arguments: bool
     aliases: tuple[str, ...]
     accepts: tuple[Earlier, ...]
     database: str
@@ -147,6 +150,7 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
         soft_timeout=given.read("soft_timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX),
         retry_on=given.read("retry_on", _exception_classes, None),
         count_interruptions=given.flag("count_interruptions"),
+        drop_arguments=given.flag("drop_arguments"),
         aliases=_aliases(options.get("aliases", ()), job=job, name=name),
         accepts=_accepts(options.get("accepts", ()), job=job),
         database=database_name(options.get("database", database), who=job),

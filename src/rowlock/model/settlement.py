@@ -158,6 +158,8 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     """The traceback, if it is kept."""
     attachment: Attachment | None = None
     """Data to store in the settlement's transaction, such as the handler's return value."""
+    drops_arguments: bool = False
+    """Whether a success also empties the job's payload."""
 
 
 def success(id: int, token: str) -> Settlement:

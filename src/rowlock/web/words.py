@@ -142,6 +142,8 @@ def _cut(text: str, length: int) -> str:
 
 def readable(stored: bytes) -> str:
     """Format a payload or a result for display. JSON is indented."""
+    if not stored:
+        return "Erased when the job succeeded."
     text = stored.decode("utf-8", "backslashreplace")
     if len(text) <= SHOWN:
         try:

@@ -7,6 +7,8 @@ from copy import copy
 from datetime import timedelta
 from typing import Any
 
+import msgspec
+
 from rowlock.errors import HandlerKilled, StartRefused
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
@@ -21,6 +23,7 @@ from rowlock.model.settlement import (
     Interrupted,
     Raised,
     Settlement,
+    State,
     decide,
     is_retried,
 )
@@ -61,6 +64,11 @@ class JobHandler(HandlerSpec):
         self.lease_s = lease.total_seconds()
         self.overrun_s = overrun_s
         self.decode = _decoder(job, fingerprint)
+
+    @property
+    def has_plain_success(self) -> bool:
+        """Whether a success changes only the job's state."""
+        return not self.job.drop_arguments
 
     def arguments_of(self, input: Any) -> Mapping[str, Any]:
         """Return the decoded arguments by name."""
@@ -184,7 +192,7 @@ class JobRegistry:
         backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
         max_attempts = record.attempt if final else record.max_attempts
-        return decide(
+        settlement = decide(
             end,
             id=record.id,
             token=record.token,
@@ -195,6 +203,9 @@ class JobRegistry:
             keep_texts=self._keep_texts,
             keep_frames=not self._settings.job.strict,
         )
+        if settlement.state is State.SUCCEEDED and self.names[record.job].drop_arguments:
+            return msgspec.structs.replace(settlement, drops_arguments=True)
+        return settlement
 
     @property
     def shortest_lease_s(self) -> float:

@@ -254,7 +254,7 @@ def _check(conn: Connection, change: Change, id: int) -> None:
 
 
 def _columns(db: SqlContext) -> str:
-    return ", ".join(db.dialect.quoted(name) for name in _COLUMNS)
+    return ", ".join(db.dialect.quoted(name) for name in _COLUMNS) + ", payload = '' AS lacks_arguments"
 
 
 def _page(change: Change, filter: Filter, after: int, conn: Connection) -> IdPage:

@@ -55,6 +55,12 @@ class Rerun(RunAgain):
         return [column("id") <= self._max_id]
 
     @override
+    def why_not(self, row: Any) -> str | None:
+        if row.state == State.SUCCEEDED and row.lacks_arguments:
+            return "its arguments were erased when it succeeded, because it has drop_arguments; enqueue it anew"
+        return super().why_not(row)
+
+    @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         planned = Requeue(self.db, "", held, dry_run=True).run(conn, rows)
         if dry_run or not planned.ids:

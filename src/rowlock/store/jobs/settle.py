@@ -80,7 +80,8 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
     kinds: dict[_Kind, list[dict[str, Any]]] = {}
     for settlement in settlements:
         if settlement.state is State.SUCCEEDED:  # the common case needs only id and token
-            kind = _SUCCEEDED if settlement.attachment is None else _WITH_ATTACHMENT
+            is_plain = settlement.attachment is None and not settlement.drops_arguments
+            kind = _SUCCEEDED if is_plain else _kind(settlement)
             kinds.setdefault(kind, []).append({"id": settlement.id, "token": settlement.token})
         else:
             kinds.setdefault(_kind(settlement), []).append(_values(db, settlement))
@@ -131,7 +132,8 @@ class _Kind(NamedTuple):
     stores_error: bool
     at: bool
     delay: bool
-    has_attachment: bool = False
+    has_attachment: bool
+    drops_arguments: bool
 
     @property
     def inserts_row(self) -> bool:
@@ -149,11 +151,11 @@ def _kind(settlement: Settlement) -> _Kind:
         s.at is not None,
         s.delay_ms is not None,
         s.attachment is not None,
+        s.drops_arguments,
     )
 
 
 _SUCCEEDED = _kind(success(0, ""))
-_WITH_ATTACHMENT = _SUCCEEDED._replace(has_attachment=True)
 
 
 @lru_cache(maxsize=256)
@@ -164,6 +166,8 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
         parts.append("error_category = NULL, error_class = NULL, error_summary = NULL")
     elif kind.stores_error:
         parts.append("error_category = {category}, error_class = {klass}, error_summary = {summary}")
+    if kind.drops_arguments:
+        parts.append("payload = ''")
     if kind.refund:
         parts.append(_refund(kind))
     if kind.state is not State.PENDING:

@@ -54,6 +54,11 @@ class HandlerSpec:
     decode: Callable[[Any], Any]
     """Decodes a stored payload into the handler's input. Raises `CorruptPayload`, or any error from user code."""
 
+    @property
+    def has_plain_success(self) -> bool:
+        """Whether the settlement of a handler that returned nothing can skip the registry's `decide`."""
+        return True
+
     def arguments_of(self, input: Any) -> Mapping[str, Any]:
         """Return `ctx.arguments` for a decoded input. Only jobs have arguments."""
         return {}

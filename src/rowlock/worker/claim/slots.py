@@ -255,7 +255,7 @@ class Slots:
     def end(self, attempt: Attempt, end: End) -> None:
         """Pass the attempt's final outcome to the settler."""
         self.open -= 1
-        if isinstance(end, Returned) and end.value is None:  # the common case
+        if isinstance(end, Returned) and end.value is None and attempt.spec.has_plain_success:  # the common case
             self.settler.add(attempt, success(attempt.id, attempt.token))
         else:
             self.settler.add(attempt, self.settlement(attempt, end))
