@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import threading
@@ -12,7 +13,7 @@ from uuid import uuid4
 import pytest
 import sqlalchemy as sa
 from celery import Celery, Task, chain, chord, group, signals
-from celery.exceptions import Reject, TaskRevokedError
+from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
 from kombu import Exchange, Queue, serialization
 from kombu.common import Broadcast
 from kombu.utils import json as kombu_json
@@ -20,7 +21,14 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, current_context
 from rowlock.celery import attach, checks
-from rowlock.errors import ArgumentError, DeclarationError, EncodeError, EnqueueValueError, TransactionMisuse
+from rowlock.errors import (
+    ArgumentError,
+    DatabaseUnavailable,
+    DeclarationError,
+    EncodeError,
+    EnqueueValueError,
+    TransactionMisuse,
+)
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
 from support.waiting import BOUND, wait_until
@@ -113,7 +121,7 @@ def test_arguments_arrive_as_under_celery(shop: Shop, options):
         seen.append((args, list(kwargs.items())))
 
     typed = (uuid4(), Decimal("1.10"), datetime.now(UTC), b"\xff")
-    values = [*typed, {"z": 1, "a": 1.0}, 2**70, math.inf, "nul\0", None]
+    values = [*typed, {"z": 1, "a": 1.0}, 2**70, math.inf, "nul\0", "lone\udc80", None]
     with shop.app.worker_thread():
         for value in values:
             get(take.apply_async((value,), {"z": 1, "a": 2}, **options))
@@ -435,3 +443,134 @@ def test_a_celery_without_an_internal_is_refused(monkeypatch):
     monkeypatch.delattr("celery.app.trace.build_tracer")
     with pytest.raises(DeclarationError, match=r"has no celery\.app\.trace:build_tracer"):
         checks.require_internals(Celery(fixups=[], set_as_current=False))
+
+
+@on_sqlite
+def test_a_task_drops_its_arguments(shop: Shop):
+    # contract: Y5
+    @shop.task(bind=True, rowlock={"drop_arguments": True})
+    def reset(self, token):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return len(token)
+
+    with shop.app.worker_thread():
+        assert get(reset.delay("secret")) == 6
+        shop.idle()
+    assert [shop.app.jobs.payload(job.id) for job in shop.jobs()] == [b"", b""]
+
+
+@on_sqlite
+@pytest.mark.parametrize("error", [SystemExit, asyncio.CancelledError])
+def test_a_task_that_exits_counts_as_a_crash(shop: Shop, error):
+    # contract: Y3
+    starts = []
+
+    @shop.task()
+    def leave():
+        starts.append(1)
+        raise error
+
+    with shop.app.worker_thread():
+        result = leave.delay()
+        shop.idle()
+    assert (result.state, type(result.result), starts) == ("FAILURE", WorkerLostError, [1])
+
+
+@on_sqlite
+def test_an_outage_before_the_start_doesnt_end_a_task(shop: Shop, monkeypatch):
+    # contract: Y3
+    outages = [DatabaseUnavailable("gone")]
+
+    def is_revoked(*_):
+        if outages:
+            raise outages.pop()
+
+    @shop.task()
+    def fine():
+        pass
+
+    monkeypatch.setattr("rowlock.celery.revocations.Revocations.is_revoked", is_revoked)
+    monkeypatch.setattr("rowlock.celery.runner.OUTAGE_S", 0.01)
+    with shop.app.worker_thread():
+        result = fine.delay()
+        shop.idle()
+    assert result.state == "SUCCESS"
+
+
+@on_sqlite
+def test_a_task_that_is_revoked_while_it_runs_doesnt_start_again(shop: Shop):
+    # contract: Y4
+    starts = []
+
+    @shop.task(bind=True, acks_late=True)
+    def stubborn(self):
+        starts.append(1)
+        if len(starts) == 1:
+            shop.celery.control.revoke(self.request.id)
+            raise Reject("later", requeue=True)
+
+    with shop.app.worker_thread():
+        result = stubborn.delay()
+        shop.idle()
+    assert (result.state, starts) == ("REVOKED", [1])
+
+
+@on_sqlite
+def test_a_sender_doesnt_wait_for_other_senders(shop: Shop):
+    # contract: Y1
+    # The others may be waiting for a lock or a connection that this sender's transaction holds.
+    shop.celery.conf.broker_pool_limit = 1
+    sender = threading.Thread(target=shop.celery.send_task, args=["other"], daemon=True)
+    with shop.celery.producer_or_acquire():
+        sender.start()
+        sender.join(BOUND)
+        assert len(shop.jobs()) == 1
+
+
+@on_sqlite
+def test_a_task_can_be_sent_by_name_before_its_module_is_imported(shop: Shop):
+    # contract: Y5
+    early = shop.celery.send_task("bill", (1,))
+
+    @shop.task(rowlock={"lock": "order:{order}"})
+    def bill(order):
+        shop.celery.send_task("of another program", queue="theirs", countdown=3_600)
+        return order
+
+    late = bill.delay(2)
+    assert [job.lock_name for job in shop.jobs()] == [None, "order:2"]
+    with shop.app.worker_thread():
+        assert (get(early), get(late)) == (1, 2)
+
+
+@on_sqlite
+def test_an_application_factory_attaches_a_new_celery_each_time(shop: Shop):
+    # contract: Y2
+    def create(answer):
+        celery = Celery("shop", backend="cache+memory://", fixups=[])
+        celery.conf.worker_pool = "threads"
+        attach(celery, shop.app)
+
+        @celery.task(name="ask", shared=False, rate_limit="100/s")
+        def ask():
+            return answer
+
+        return ask
+
+    for answer in (1, 2):
+        ask = create(answer)
+        with shop.app.worker_thread():
+            assert get(ask.delay()) == answer
+    with pytest.raises(DeclarationError, match="has the Celery application 'shop' already"):
+        attach(Celery("other", fixups=[], set_as_current=False), shop.app)
+
+
+def test_a_strict_application_accepts_the_adapters_jobs(monkeypatch):
+    # contract: Y6
+    monkeypatch.setattr("celery._state.default_app", None)
+    celery, app = Celery("strict", fixups=[], set_as_current=False), App("sqlite:///never.db", strict=True)
+    attach(celery, app)
+    celery.task(name="get", shared=False)(get)
+    app.validate()
+    assert "get" in app.declared_jobs

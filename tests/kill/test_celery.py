@@ -13,7 +13,7 @@ import time
 
 import pytest
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
-from kombu import Connection
+from kombu import Connection, Exchange, Queue
 
 from support.django_site import Site
 from support.waiting import BOUND, wait_until
@@ -218,12 +218,32 @@ from rowlock.celery import move
 move.PING_S = 0.1
 enqueue = app.enqueue_many
 app.enqueue_many = lambda calls: enqueue(calls)[0].id == 7 and os.kill(os.getpid(), 9)
-app._hooks.move_from_broker({url!r}, (), lambda *_: None)
+app._hooks.celery_adapter.move({url!r}, (), lambda *_: None)
 """
     assert kit._add([sys.executable, "-c", dies], None, fork=False).wait(60) == -9
     again = kit.run("celery", "move", url, f"{kit.name}:app")
     assert (again.wait(60), "13 moved, 1 skipped" in again.stderr) == (0, True), again.stderr
     assert sorted(json.loads(app.jobs.payload(job.id))["args"][0] for job in app.jobs.list().items) == list(range(20))
+
+
+@on_sqlite
+@pytest.mark.parametrize("broker", [("redis://127.0.0.1:6379/13", 6379)], indirect=True, ids=["redis"])
+def test_a_message_that_a_killed_worker_held_moves_to_its_queue(shop, broker, monkeypatch):
+    # contract: Y7
+    url, queue = broker
+    tasks = shop(broker=url, queue=queue).module
+    video = Queue(queue, Exchange(queue, type="topic"), "video.#")
+    options = {"global_keyprefix": queue}
+    tasks.celery.conf.update(task_queues=[video], broker_transport_options=options)
+    with Connection(url, transport_options=options) as connection:
+        producer = connection.Producer()
+        video(producer.channel).declare()
+        tasks.say.apply_async(("held",), producer=producer, exchange=queue, routing_key="video.hd")
+        video(producer.channel).get()
+        producer.channel.qos._delivered.clear()  # a killed worker hands nothing back
+    monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
+    assert tasks.app._hooks.celery_adapter.move(url, (), lambda *_: None) == {"moved": 1}
+    assert [job.queue for job in tasks.app.jobs.list().items] == [queue]
 
 
 # --- Django ------------------------------------------------------------------------------------------------------
@@ -286,6 +306,18 @@ def test_a_django_project_without_redis(database, tmp_path):
             assert [each.get(timeout=90, interval=0.05) for each in results] == [3, None, 16]
             assert sorted(texts()) == ["a", "bc", "from a coroutine", "try 1"], texts()
         """)
+
+
+@on_sqlite
+def test_celerys_command_line_in_a_django_project(database, tmp_path):
+    # contract: Y4
+    with Site(tmp_path, database.url, settings="del TASKS") as site:
+        setup = "import os\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'settings')\n"
+        (site.folder / "shop/__init__.py").write_text(setup + CELERY)
+        (site.folder / "shop/celery_tasks.py").write_text(TASKS)
+        (site.folder / "shop/tasks.py").write_text("")
+        site.run("from shop.celery_tasks import write; write.delay('a')", migrate=True)
+        assert "Purged 1 message" in site.python("-m", "celery", "-A", "shop:celery", "purge", "-f")
 
 
 # --- plain jobs ------------------------------------------------------------------------------------------------

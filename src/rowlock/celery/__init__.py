@@ -22,6 +22,8 @@ def attach(celery: Celery, app: App | None = None) -> None:
     From then on, `delay` and `apply_async` join the caller's transaction, as an enqueue does. The default of the
     setting `job.timeout_max_ms` becomes a day, and that of `job.workers` becomes Celery's `worker_concurrency`.
 
+    A later Celery application with the same name replaces this one, so an application factory can call it each time.
+
     Args:
         celery: The Celery application.
         app: The Rowlock application. Leave it out in a Django project.

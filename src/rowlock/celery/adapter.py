@@ -47,8 +47,12 @@ class Adapter:
         adapter = cls(celery, app)
         if app is None:
             rowlock.django.configure(adapter._connect)
+        elif (earlier := app._hooks.celery_adapter) and earlier.celery.main == celery.main:  # a factory runs again
+            adapter = earlier
+            adapter.celery = celery
+            adapter.jobs.switch_to(celery)
         else:
-            adapter._connect(app)
+            adapter._connect(app)  # noqa: SLF001
             app._hooks.modules.append(module)
         vars(celery)["rowlock"] = adapter
         transport.install(celery, lambda: adapter.connected().publisher)
@@ -65,8 +69,11 @@ class Adapter:
         return self
 
     def _connect(self, app: rowlock.App) -> None:
-        if app._hooks.move_from_broker is not None:
-            raise DeclarationError(f"attach: {app!r} has a Celery application already; each needs an App of its own")
+        if earlier := app._hooks.celery_adapter:
+            raise DeclarationError(
+                f"attach: {app!r} has the Celery application {earlier.celery.main!r} already; each needs an App "
+                f"of its own"
+            )
         self.jobs = TaskJobs(self.celery, app, self._run)
         self.publisher = Publisher(self.jobs, is_django=self._app is None)
         self.revocations = Revocations(self.jobs, self.publisher)
@@ -74,7 +81,8 @@ class Adapter:
         lifecycle = Lifecycle(self.jobs, self.revocations, is_django=self._app is None)
         app.on_load(lifecycle.load)
         app.around_worker(lifecycle.around_worker)
-        app._hooks.move_from_broker = partial(move, self.publisher)
+        self.move = partial(move, self.publisher)
+        app._hooks.celery_adapter = self
 
     def _run(self, ctx: rowlock.Context, stored: Stored) -> object:
         return self._runner.run(ctx, stored)

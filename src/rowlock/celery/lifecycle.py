@@ -29,19 +29,22 @@ class Lifecycle:
 
     def __init__(self, jobs: TaskJobs, revocations: Revocations, *, is_django: bool) -> None:
         self._jobs = jobs
-        self._celery = jobs.celery
         self._revocations = revocations
         self._is_django = is_django
-        self._is_imported = False
+        self._imported: Any = None
+
+    @property
+    def _celery(self) -> Any:
+        return self._jobs.celery
 
     def load(self) -> None:
         """Import and declare all tasks. Raises DeclarationError if the configuration can't work."""
-        first = not self._is_imported
+        first = self._imported is not self._celery
         if first:
             self._switch_off_django_fixup()
             self._celery.loader.import_default_modules()
             self._celery.finalize(auto=True)
-            self._is_imported = True
+            self._imported = self._celery
         checks.refuse_unsupported(self._celery)
         self._jobs.declare_all()
         self._revocations.declare()
@@ -107,9 +110,19 @@ class Lifecycle:
         return [each for each in self._celery._fixups if type(each).__name__ == "DjangoFixup"]  # noqa: SLF001
 
     def _switch_off_django_fixup(self) -> None:
-        """Leave Django's setup and connections to Rowlock. Celery would close a transactional task's connection."""
+        """Leave Django's checks and connections to Rowlock. Celery would close a transactional task's connection."""
         for fixup in self._django_fixups() if self._is_django else ():
-            fixup.worker_fixup.install = fixup.worker_fixup.validate_models = lambda: None
+            fixup.worker_fixup.install = lambda: None
+            fixup.worker_fixup.validate_models = _set_up_django
+
+
+def _set_up_django() -> None:
+    """Load Django's applications if nobody has begun to, as in Celery's command line."""
+    import django
+    from django.apps import apps
+
+    if not apps.loading:
+        django.setup()
 
 
 def _send_logging_signals() -> None:

@@ -117,7 +117,11 @@ class TaskMessage(NamedTuple):
         return Stored([], {}, {**self._envelope(), "body": base64.b64encode(self.body).decode(), "content": content})
 
     def _envelope(self) -> dict[str, Any]:
-        return json.loads(kombu_json.dumps({"headers": _given(self.headers), "properties": _given(self.properties)}))
+        headers = _given(self.headers)
+        for name in ("argsrepr", "kwargsrepr"):  # a file's name, for example, may have lone surrogates
+            if isinstance(shown := headers.get(name), str):
+                headers[name] = shown.encode(errors="backslashreplace").decode()
+        return json.loads(kombu_json.dumps({"headers": headers, "properties": _given(self.properties)}))
 
 
 def _given(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -52,6 +52,9 @@ def move(
                 f"Celery workers still answer on this broker: {', '.join(name for each in replies for name in each)}; "
                 f"stop them with SIGTERM, so that they hand back the tasks with a countdown"
             )
+        if connection.transport.driver_type == "redis":  # kombu routes by the types of the declared exchanges
+            for exchange in filter(None, (queue.exchange for queue in celery.amqp.queues.values())):
+                exchange(connection.default_channel).declare()
         names = {*queues, *celery.amqp.queues, *app.declared_queues}
         messages = _in_redis if connection.transport.driver_type == "redis" else _in_rabbitmq
         for waiting in messages(connection, names):
@@ -130,12 +133,16 @@ def _in_redis(connection: Any, queues: Collection[str]) -> Iterator[Waiting]:
                 removed.clear()
     held, index = prefix + channel.unacked_key, prefix + channel.unacked_index_key
     for tag, raw in client.hscan_iter(held):
-        yield Waiting(partial(_read_held, raw), client.pipeline().hdel(held, tag).zrem(index, tag).execute)
+        yield Waiting(partial(_read_held, channel, raw), client.pipeline().hdel(held, tag).zrem(index, tag).execute)
 
 
-def _read_held(raw: bytes) -> TaskMessage:
-    message, _exchange, routing_key = json.loads(raw)
-    return _read_redis(routing_key, message)
+def _read_held(channel: Any, raw: bytes) -> TaskMessage:
+    """Return a message that a killed worker held. Redis has kept only its route, and not its queue."""
+    message, exchange, routing_key = json.loads(raw)
+    queues = set(channel._lookup(exchange, routing_key)) if exchange else {routing_key}  # noqa: SLF001
+    if len(queues) != 1:
+        raise ArgumentError(f"the exchange {exchange!r} routes the key {routing_key!r} to {len(queues)} queues")
+    return _read_redis(queues.pop(), message)
 
 
 def _read_redis(queue: str, message: Mapping[str, Any]) -> TaskMessage:

@@ -28,7 +28,7 @@ def remember_revoked() -> None:
     """Do nothing. While this job waits, the task that its key names is revoked."""
 
 
-def announce_revoked(job: int) -> object:
+def announce_revoked(job: int) -> None:
     """Tell the result backend and the receivers of `task_revoked` that a job was cancelled."""
 
 
@@ -44,8 +44,8 @@ class Revocations:
         """Return the jobs `REMEMBER` and `ANNOUNCE`, and declare them on first use."""
 
         @wraps(announce_revoked)
-        def announce(job: int) -> object:
-            return self._announce(job)
+        def announce(job: int) -> None:
+            self._announce(job)
 
         app, queue = self.jobs.app, self.jobs.celery.conf.task_default_queue
         with self._lock:
@@ -57,12 +57,13 @@ class Revocations:
     def revoke(self, task_ids: Iterable[object], *, terminate: bool) -> None:
         """Cancel the waiting jobs of these tasks, and with `terminate` their running ones."""
         for task_id in map(str, task_ids):
-            if self._cancel_uncommitted(task_id) or self._cancel(task_id, State.PENDING):
+            if self._cancel_uncommitted(task_id):
                 continue
-            # The task may still be sent, as a retry or as a later part of a chain.
-            self._remember(task_id)
-            self._mark_unless_started(task_id)
-            self._cancel(task_id, State.PENDING)
+            if not self._cancel(task_id, State.PENDING):
+                # The task may still be sent, as a retry or as a later part of a chain.
+                self._remember(task_id)
+                self._mark_unless_started(task_id)
+                self._cancel(task_id, State.PENDING)
             if terminate:
                 self._cancel(task_id, State.RUNNING)
 
@@ -78,7 +79,7 @@ class Revocations:
     def is_revoked(self, request: Any) -> bool:
         """Return whether a task was revoked before it was sent, or by a stamp. Most tasks need no query for that."""
         keys = list(_stamp_keys(request.stamps))
-        if request.parent_id or request.request_dict.get("retries"):
+        if request.parent_id or request.request_dict.get("retries") or request.delivery_info["redelivered"]:
             keys.append(str(request.id))
         return any(self.jobs.app.jobs.list(job=REMEMBER, key=key, state=State.PENDING, limit=1).items for key in keys)
 
@@ -147,14 +148,13 @@ class Revocations:
         if not isinstance(backend, DisabledBackend) and backend.get_state(task_id) in (states.PENDING, states.RETRY):
             backend.mark_as_revoked(task_id, "revoked")
 
-    def _announce(self, id: int) -> object:
+    def _announce(self, id: int) -> None:
         record = self.jobs.app.jobs.get(id)
         if record.state is State.RUNNING:
-            return Snooze(1)
+            raise Snooze(1)
         if record.state is State.CANCELLED and record.job in self.jobs.celery.tasks and (stored := self.stored(record)):
             request = stored.request(self.jobs.celery, record.job, queue=record.queue, hostname=hostname())
             self.announce(request, terminated=record.attempt > 0)
-        return None
 
 
 def _stamp_keys(stamps: Mapping[str, Any]) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -15,14 +16,20 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore as IgnoreTask
 from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerLostError
 
-from rowlock import Context, Dead, Drop, Outcome
+from rowlock import Context, Dead, Drop, Outcome, Snooze
 from rowlock.celery.message import Stored
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.celery.worker_view import WorkerView, hostname
+from rowlock.errors import DatabaseUnavailable, HandlerKilled
 from rowlock.worker.handler_processes.interrupt import interrupt_after
 from rowlock.worker.this_process import is_handler_process
+
+OUTAGE_S = 1.0
+"""The pause of a task that couldn't start, because the database didn't answer."""
+_FATAL = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
+"""Celery's tracer doesn't report these, and leaves them to the worker."""
 
 
 class Runner:
@@ -30,12 +37,15 @@ class Runner:
 
     def __init__(self, jobs: TaskJobs, publisher: Publisher, revocations: Revocations) -> None:
         self._jobs = jobs
-        self._celery = jobs.celery
         self._publisher = publisher
         self._revocations = revocations
         self._hostname = hostname()
-        self._tracers: dict[str, Callable[..., Any]] = {}
+        self._tracers: dict[str, tuple[Any, Callable[..., Any]]] = {}
         self._lock = threading.Lock()
+
+    @property
+    def _celery(self) -> Any:
+        return self._jobs.celery
 
     def run(self, ctx: Context, stored: Stored) -> Outcome | None:
         """Run the task, and return the job's outcome. Raises the exception of a task that has failed for good."""
@@ -45,20 +55,29 @@ class Runner:
             self._celery, ctx.job, queue=ctx.queue, hostname=self._hostname, redelivered=ctx.attempt > 1
         )
         with self._publisher.sending_as(ctx, str(request.id)):
-            if self._publisher.lacks_options(own, stored, request):
-                self._publisher.send_again(own, stored, request)
-                return Drop()
-            if ctx.attempt > 1 and (outcome := self._after_lost_attempt(ctx, own, request)):
-                return outcome
-            expired = request.expires is not None and request.expires <= datetime.now(UTC)
-            if expired or self._revocations.is_revoked(request):
-                self._revocations.announce(request, expired=expired)
-                return Drop()
+            try:
+                if outcome := self._instead_of_start(ctx, own, stored, request):
+                    return outcome
+            except DatabaseUnavailable:  # the task hasn't started, so this attempt doesn't count
+                return Snooze(OUTAGE_S)
             if signals.task_received.receivers:
                 signals.task_received.send(
                     WorkerView(self._celery, self._jobs.app.settings.job.workers), request=request
                 )
             return self._trace(own, stored, request)
+
+    def _instead_of_start(self, ctx: Context, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
+        """Return the job's outcome if the task must not start."""
+        if self._publisher.lacks_options(own, stored, request):
+            self._publisher.send_again(own, stored, request)
+            return Drop()
+        if ctx.attempt > 1 and (outcome := self._after_lost_attempt(ctx, own, request)):
+            return outcome
+        expired = request.expires is not None and request.expires <= datetime.now(UTC)
+        if expired or self._revocations.is_revoked(request):
+            self._revocations.announce(request, expired=expired)
+            return Drop()
+        return None
 
     def _trace(self, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
         soft_limit = request.time_limits[1] or own.task.soft_time_limit or self._celery.conf.task_soft_time_limit
@@ -67,6 +86,8 @@ class Runner:
                 ended = self._tracer(own)(request.id, request.args, request.kwargs, request.request_dict)
         except Reject as rejection:  # from a hook
             return self._rejected(own, stored, request, rejection)
+        except _FATAL as error:  # the next attempt treats it as a crash
+            raise HandlerKilled(f"the task raised {type(error).__name__}") from error
         if ended.info is None:
             return None
         error = ended.info.retval
@@ -111,14 +132,13 @@ class Runner:
     def _tracer(self, own: TaskJob) -> Callable[..., Any]:
         task = own.task
         with self._lock:
-            if task.name not in self._tracers:
+            if task.name not in self._tracers or self._tracers[task.name][0] is not task:
                 if own.job.transactional:
                     task.run = self._in_savepoint(task, task.run)
                 # Through the module, because Sentry replaces this function.
-                self._tracers[task.name] = trace.build_tracer(
-                    task.name, task, hostname=self._hostname, app=self._celery
-                )
-            return self._tracers[task.name]
+                tracer = trace.build_tracer(task.name, task, hostname=self._hostname, app=self._celery)
+                self._tracers[task.name] = task, tracer
+            return self._tracers[task.name][1]
 
     def _in_savepoint(self, task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         """Undo only the task's own work if it fails. Its retry and error callbacks then commit with the settlement."""

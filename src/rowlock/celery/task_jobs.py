@@ -31,7 +31,14 @@ SPARE_ATTEMPTS = 2
 DEDUPE_FOR = "1h"
 """How long a task that runs again after a crash finds the messages that it has sent before."""
 DEFAULT_PRIORITY = 100
-_OPTIONS: Mapping[str, type] = {"lock": str, "limit": str, "transactional": bool, "detached": bool, "max_attempts": int}
+_OPTIONS: Mapping[str, type] = {
+    "lock": str,
+    "limit": str,
+    "transactional": bool,
+    "detached": bool,
+    "max_attempts": int,
+    "drop_arguments": bool,
+}
 _REPEATABLE = ("celery.chord_unlock", "celery.accumulate")
 """Celery's own tasks that run none of the user's code. If a crash ended one, its chord would never finish."""
 
@@ -78,12 +85,22 @@ class TaskJobs:
 
     def __getitem__(self, name: str) -> TaskJob:
         self.apply_defaults()
-        if name not in self._jobs:
-            task = self.celery.tasks.get(name)  # outside of the lock, because Celery takes its own to finalize
-            with self._lock:
-                if name not in self._jobs:
-                    self._jobs[name] = self._declare_name(name) if task is None else self._declare(task)
-        return self._jobs[name]
+        if (own := self._jobs.get(name)) is not None and own.task is not None:
+            return own
+        task = self.celery.tasks.get(name)  # outside of the lock, because Celery takes its own to finalize
+        with self._lock:
+            if task is not None and name in self._jobs and self._jobs[name].task is None:
+                self._forget(name)  # it was sent by name before its module was imported
+            if name not in self._jobs:
+                self._jobs[name] = self._declare_name(name) if task is None else self._declare(task)
+            return self._jobs[name]
+
+    def switch_to(self, celery: Any) -> None:
+        """Use the tasks of this Celery application from now on."""
+        with self._lock:
+            for name in list(self._jobs):
+                self._forget(name)
+            self.celery = celery
 
     @property
     def uses_processes(self) -> bool:
@@ -98,11 +115,7 @@ class TaskJobs:
     def declare_all(self) -> None:
         """Declare the jobs of all registered tasks, and the queues that the configuration names."""
         for name in list(self.celery.tasks):
-            if self[name].task is None:
-                raise DeclarationError(
-                    f"task {name!r} was sent before its module was imported, so this process can't run it; import "
-                    f"the module first"
-                )
+            _ = self[name]
         entries = (self.celery.conf.beat_schedule or {}).values()
         scheduled = [entry.get("options", {}).get("queue") for entry in entries]
         for queue in {*self.celery.amqp.queues, *(name for name in scheduled if isinstance(name, str))}:
@@ -125,6 +138,12 @@ class TaskJobs:
         if any("x-max-priority" in (queue.queue_arguments or ()) or queue.max_priority for queue in queues):
             return max(DEFAULT_PRIORITY - int(given), 0)
         return DEFAULT_PRIORITY + int(given)
+
+    def _forget(self, name: str) -> None:
+        own = self._jobs.pop(name)
+        rate_limits = [name] if own.job.limit and "limit" not in own.options else []
+        self.app._group._jobs.remove(own.job)  # noqa: SLF001
+        self.app._declared.reconfigure(self.app.settings.job, [own.job], rate_limits)  # noqa: SLF001
 
     def _declare_name(self, name: str) -> TaskJob:
         options = {"max_attempts": MAX_STARTS + SPARE_ATTEMPTS, "timeout": self.timeout_s(None)}
@@ -150,6 +169,7 @@ class TaskJobs:
             retry_on=(),  # a retry is a new message, as in Celery
             backoff=0.1,
             count_interruptions=max_starts == 1,
+            drop_arguments=options.get("drop_arguments", False),
             lease=None if transactional or self.app.settings.given("job.lease_ms") else LEASE_S,
             transactional=transactional,
             executor="process" if self.uses_processes and not transactional else "thread",

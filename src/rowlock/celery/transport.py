@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from amqp.protocol import queue_declare_ok_t
@@ -19,14 +21,21 @@ TRANSPORT_ALIASES[NAME] = f"{__name__}:Transport"
 
 def install(celery: Any, publisher: Callable[[], Publisher]) -> None:
     """Send all that `celery` publishes to Rowlock. A Celery worker still reads the old broker, and so empties it."""
-    original = celery.connection_for_write
+    original, per_thread = celery.connection_for_write, threading.local()
 
     def connection_for_write(url: str | None = None, **options: Any) -> Any:
         if url not in (None, celery.conf.broker_write_url):
             return original(url, **options)
-        return celery.amqp.Connection(f"{NAME}://", transport_options={"publisher": publisher})
+        return celery.amqp.Connection(f"{NAME}://localhost", transport_options={"publisher": publisher})
+
+    def producer_or_acquire(producer: Any = None, **_options: Any) -> AbstractContextManager[Any]:
+        # Celery's pool would block the 11th sender, although the ten others may be waiting for its transaction.
+        if producer is None and not hasattr(per_thread, "producer"):
+            per_thread.producer = celery.amqp.Producer(connection_for_write(), auto_declare=False)
+        return nullcontext(producer or per_thread.producer)
 
     celery.connection_for_write = connection_for_write
+    celery.producer_or_acquire = producer_or_acquire
     # Forget the pools that lead to the old broker.
     celery._pool = None  # noqa: SLF001
     if "amqp" in vars(celery):

@@ -43,9 +43,9 @@ def move(
             output.note(f"{number:,} messages so far")
 
     with closing(application(app)) as loaded_app:
-        if (move_from_broker := loaded_app._hooks.move_from_broker) is None:
+        if (adapter := loaded_app._hooks.celery_adapter) is None:
             raise CommandError("this application has no Celery tasks; call attach(celery, app) where you create them")
-        counts = move_from_broker(url, queue or (), report)
+        counts = adapter.move(url, queue or (), report)
     output.line(
         f"{counts['moved']:,} moved, {counts['skipped']:,} skipped because their jobs exist, {counts['left']:,} left"
     )
