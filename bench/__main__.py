@@ -5,17 +5,19 @@ from __future__ import annotations
 import argparse
 import importlib.metadata
 import importlib.util
+import os
 import shutil
 import statistics
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
 from bench import django_backends, idle, notify, pages, schedules, snapshot
 from bench.everyday import report, scenarios
-from bench.everyday.libraries import PEERS
+from bench.everyday.libraries import PEERS, POOL
 from bench.places import Place, persistent_place, place
 from bench.results import Results, read
 
@@ -55,7 +57,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("parts", nargs="*", choices=[*parts, []], help="all if none is named")
     parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
     parser.add_argument("--library", action="append", choices=["rowlock", *PEERS], help="of the everyday part")
-    parser.add_argument("--jobs", type=int, help="of one everyday or django run: 3,000")
+    parser.add_argument("--jobs", type=int, help="of one everyday, django or celery run: 3,000")
     parser.add_argument("--quick", action="store_true", help="a minute's look: small numbers, one round")
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
     parser.add_argument("--keep", action="store_true", help="keep the database of the pages part, or reuse a kept one")
@@ -193,6 +195,24 @@ def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
             results.add(here.kind, "django", {"task": task, "library": name}, {**row, "jobs": options.jobs}, text)
 
 
+def _celery(here: Place, options: argparse.Namespace, results: Results) -> None:
+    """Run the same Celery program on Rowlock and on Redis, with each pool."""
+    on_redis = _contenders([], [name for name in options.library or PEERS if name == "celery"])
+    for pool in ("prefork", "threads") if on_redis else ():
+        if results.has(here.kind, "celery", {"pool": pool}):
+            continue
+        contenders = [("celery-on-rowlock", here.kind), *on_redis]
+        with mock.patch.dict(os.environ, {POOL: pool}):
+            rounds = [
+                [scenarios.measure(scenarios.SCENARIOS["backlog"], *each, options.jobs) for each in contenders]
+                for _ in range(options.rounds)
+            ]
+        rate, base = (statistics.median(run["jobs_per_s"] for run in runs) for runs in zip(*rounds, strict=True))
+        text = f"{pool:<8}{rate:>7,.0f}/s   on Redis {base:>7,.0f}/s   ratio {rate / base:.2f}"
+        row = {"rate": rate, "base": base, "ratio": rate / base, "jobs": options.jobs, "runs": rounds}
+        results.add(here.kind, "celery", {"pool": pool}, row, text)
+
+
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "idle": _idle,
     "memory": _memory,
@@ -201,6 +221,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "snapshot": _snapshot,
     "pages": _pages,
     "django": _django,
+    "celery": _celery,
 }
 
 

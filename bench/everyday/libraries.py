@@ -15,10 +15,13 @@ MODULE = "bench.everyday.worker"
 COMMANDS = {
     "rowlock": f"rowlock run {MODULE}:app",
     "celery": f"celery -A {MODULE}:app worker -c {{slots}} --without-mingle --without-gossip",
+    "celery-on-rowlock": f"rowlock run {MODULE}:app",
     "dramatiq": f"dramatiq {MODULE}:app -p 1 -t {{slots}}",
     "procrastinate": f"procrastinate --app {MODULE}.app worker -c {{slots}}",
 }
 PEERS = {"celery": "redis", "dramatiq": "redis", "procrastinate": "postgresql"}
+POOL = "BENCH_CELERY_POOL"
+"""The environment variable that names Celery's `worker_pool`, for the enqueuing process and the worker."""
 Function = Callable[[float], None]
 
 
@@ -55,18 +58,28 @@ def _rowlock(url: str, slots: int, jobs: list[Function]) -> Program:
     return Program(app, enqueuers, app.close, app.migrate)
 
 
-def _celery(url: str, _slots: int, jobs: list[Function]) -> Program:
+def _celery(url: str | None, slots: int, jobs: list[Function]) -> Program:
     from celery import Celery
 
     for name in [name for name in os.environ if name.startswith("CELERY_")]:
         del os.environ[name]  # CELERY_BROKER_URL would win over `broker`, and lead to a real server
     app = Celery("bench", broker=url)
+    app.conf.update(worker_pool=os.environ.get(POOL, "prefork"), worker_concurrency=slots)
     # With `acks_late` a job survives its worker, as in the other libraries.
     return Program(
         app,
         [app.task(job, name=job.__name__, acks_late=True, shared=False, lazy=False).delay for job in jobs],
         app.close,
     )
+
+
+def _celery_on_rowlock(url: str, slots: int, jobs: list[Function]) -> Program:
+    from rowlock import App
+    from rowlock.celery import attach
+
+    app, program = App(url, settings={"runtime": {"mode": "worker"}}), _celery(None, slots, jobs)
+    attach(program.app, app)
+    return Program(app, program.enqueuers, app.close, app.migrate)
 
 
 def _dramatiq(url: str, _slots: int, jobs: list[Function]) -> Program:
@@ -92,4 +105,10 @@ def _procrastinate(url: str, _slots: int, jobs: list[Function]) -> Program:
     return Program(app, enqueuers, app.close, setup)
 
 
-PROGRAMS = {"rowlock": _rowlock, "celery": _celery, "dramatiq": _dramatiq, "procrastinate": _procrastinate}
+PROGRAMS = {
+    "rowlock": _rowlock,
+    "celery": _celery,
+    "celery-on-rowlock": _celery_on_rowlock,
+    "dramatiq": _dramatiq,
+    "procrastinate": _procrastinate,
+}
