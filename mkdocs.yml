@@ -75,6 +75,7 @@ nav:
       - Get a result: results.md
       - Show progress: progress.md
       - Run a callback after a batch: batches.md
+      - Go on after a crash, and wait without a slot: steps.md
       - Run jobs on a schedule: schedules.md
       - Debounce and expire jobs: debounce.md
       - Run jobs one at a time: locks.md

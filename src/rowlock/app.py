@@ -47,6 +47,7 @@ from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.schedules.declarations import DeclaredSchedules
 from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions, When
+from rowlock.features.steps.operations import Steps
 from rowlock.model.access import Authorize
 from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
@@ -274,6 +275,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def batches(self) -> Batches:
         """The batches and their progress."""
         return Batches(self)
+
+    @property
+    def steps(self) -> Steps:
+        """The saved steps and the signals of jobs."""
+        return Steps(self)
 
     @property
     def queues(self) -> Queues:

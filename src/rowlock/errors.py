@@ -155,6 +155,23 @@ class ResultError(SafeError, ValueError):
     """What a handler returned can't be kept as its job's result. The job is dead, without further attempts."""
 
 
+class StepError(SafeError):
+    """A step was used wrongly, or its value doesn't fit its type. The job is dead, without further attempts."""
+
+
+class StepFailed(SafeError):
+    """A step has failed for good: its function on the last attempt, a child, or a wait. A handler can catch this."""
+
+    def __init__(self, message: str, step: str = "") -> None:
+        super().__init__(message)
+        self.step = step
+        """The step's name."""
+
+
+class SignalTimeout(StepFailed):
+    """No signal came within the timeout of `ctx.wait_signal`."""
+
+
 class StartRefused(RowlockError):
     """The application can't start with its declarations, settings or database. No job has been claimed."""
 

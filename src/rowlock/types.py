@@ -17,6 +17,8 @@ from rowlock.features.retention.reports import RetentionPlan, SweepReport, Table
 from rowlock.features.schedules.inspection import ScheduleInfo, ScheduleState
 from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions
+from rowlock.features.steps.inspection import JobSteps, SignalInfo, StepInfo
+from rowlock.features.steps.operations import Steps
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import ConfiguredJob
 from rowlock.model.job_options import DeclareOptions
@@ -59,6 +61,7 @@ __all__ = [
     "HealthReport",
     "JobFilter",
     "JobOptions",
+    "JobSteps",
     "LimitInfo",
     "Limits",
     "LoopReport",
@@ -77,7 +80,10 @@ __all__ = [
     "ScheduleOptions",
     "ScheduleState",
     "Schedules",
+    "SignalInfo",
     "Status",
+    "StepInfo",
+    "Steps",
     "StoredJobs",
     "SubscribeOptions",
     "Subscription",

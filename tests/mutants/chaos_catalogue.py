@@ -47,8 +47,8 @@ BUGS: list[Mutant] = [
         "batch: the callback commits apart from the batch's end",
         Change(
             BATCHES,
-            "    then = enqueue(conn, db, ended)\n",
-            "    then = enqueue(conn, db, ended)\n"
+            "else enqueue(conn, db, ended)\n",
+            "else enqueue(conn, db, ended)\n"
             "    if db.in_transaction(conn) and ended.succeeded:\n"
             '        conn.exec_driver_sql("COMMIT")\n'
             "        conn.exec_driver_sql(db.dialect.begin)\n",

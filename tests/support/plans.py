@@ -150,7 +150,9 @@ def _is_search(step: str) -> bool:
     if step.startswith("SEARCH"):
         return bool(
             re.search(
-                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|rate)_|(INTEGER )?PRIMARY KEY)",
+                r"USING ((COVERING )?INDEX "
+                r"(rowlock_(job|attempt|batch|rate|step|signal)_|sqlite_autoindex_rowlock_step_)"
+                r"|(INTEGER )?PRIMARY KEY)",
                 step,
             )
         ) or (

@@ -44,9 +44,9 @@ def test_only_the_dialects_know_which_database_it_is() -> None:
 
 
 def test_tests_wait_for_facts_and_do_not_sleep() -> None:
-    # sleep(0) gives way to other tasks and waits for nothing.
+    # sleep(0) gives way to other tasks and waits for nothing. ctx.sleep() is a step, and holds no test up.
     me = Path(__file__).relative_to(ROOT).as_posix()
-    sleeping = r"(?<![\w`])((asyncio|time)\.)?sleep\((?!0\))"
+    sleeping = r"(?<![\w`])(?<!ctx\.)((asyncio|time)\.)?sleep\((?!0\))"
     assert offending(TESTS, sleeping, (*MAY_SLEEP, me)) == []
 
 

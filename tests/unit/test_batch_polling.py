@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
-from itertools import count
 from typing import Any
 
 import pytest
@@ -17,17 +15,25 @@ from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.scripted import ScriptedDatabase
 
 
-async def test_slow_batch_polls_run_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_first_check_is_immediate_and_slow_ones_run_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: P3, K3
-    monkeypatch.setattr(closing, "monotonic", partial(next, count(0.0, 0.02)))  # what 10,000 open batches take
-    db: Any = ScriptedDatabase(end_batches=lambda _after: EndedPage([], 0))
+    now, scans = [0.0], list[int]()
+
+    def check(_ids: list[int]) -> EndedPage:
+        now[0] += 0.1
+        return EndedPage([], 0)
+
+    monkeypatch.setattr(closing, "monotonic", lambda: now[0])
+    db: Any = ScriptedDatabase(end_batches=lambda after: scans.append(after) or EndedPage([], 7), end_batches_of=check)
     events, meter = Events(Hooks()), object()
     guard = ServiceHealth(Outage(db, events), Health().beat("batches"))
     finalizer: Any = closing.BatchFinalizer(db, guard, events, meter, on_enqueued=lambda _: None)  # type: ignore[arg-type]
     loop, pauses = asyncio.get_running_loop(), list[float]()
     for _ in range(2):
-        finalizer.poll_soon()
+        finalizer.check_soon(1)
         pauses.append(finalizer._soon.when() - loop.time())
-        assert await finalizer.work() == 5.0
-    assert pauses[0] <= 0.1
+        assert await finalizer.work() > 4
+    assert pauses[0] <= 0
     assert pauses[1] > 0.35
+    await finalizer.work()
+    assert scans == [0, 7]  # a check between two pages of the scan reads no other batch

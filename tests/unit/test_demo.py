@@ -31,6 +31,7 @@ Rowlock's newsroom: # articles, two workers, one SQLite file
   # s  the source of job # failed twice; attempt # published it
   # s  X (pid #) killed with SIGKILL, in the middle of job #
   # s  X (pid #) took job # over, # s after the kill (the lease is # s)
+  # s  job #, killed too, went on at its third step
   # s  # of # articles published
   # s  front page written; X drained on SIGTERM, exit code #
 
@@ -41,6 +42,7 @@ What the tables say
   ok      a source that failed twice was retried    job #: # attempts failed, # published
   ok      a damaged payload was set aside           job #: corrupt_payload, # attempts spent
   ok      X took over what X held                   job #: attempt # died, # published; takeover in # s
+  ok      saved steps didn't run again              starts of collect: #, lay out: #, send: #
   ok      a rollback has left no traces             # articles, # jobs
   ok      the front page is written                 job #: succeeded
   ok      nothing is left undone                    # succeeded, # blocked
@@ -93,6 +95,7 @@ def test_the_pages_and_the_attempts_are_what_was_staged(played: tuple[Path, str]
     assert "<title>Alpha &lt;b&gt;</title>" in alpha
     with contextlib.closing(sqlite3.connect(home / "newsroom.db")) as tables:
         attempts = dict(tables.execute("SELECT key, attempt FROM rowlock_job WHERE state = 'succeeded'"))
+    assert attempts.pop(None) == 1  # the newsletter's last step has reset its count
     assert attempts == {"publish:1": 2, "publish:2": 3, "publish:3": 1, "publish:4": 1, "front page": 1}
 
 
@@ -103,6 +106,7 @@ TAMPERED = {
     "a source that failed twice was retried": "DELETE FROM failure WHERE attempt = 1",
     "a damaged payload was set aside": "UPDATE rowlock_job SET attempt = 1 WHERE state = 'blocked'",
     "B took over what A held": "UPDATE accident SET claimed_by = j.claimed_by FROM rowlock_job j WHERE j.id = record",
+    "saved steps didn't run again": "INSERT INTO stage (name) VALUES ('collect')",
     "a rollback has left no traces": "UPDATE article SET slug = 'spiked' WHERE id = 4",
     "the front page is written": "UPDATE rowlock_job SET attempt = 2 WHERE job = 'news.front_page'",
     "nothing is left undone": "UPDATE rowlock_job SET state = 'dead', finished_at = created_at WHERE key = 'garbled'",

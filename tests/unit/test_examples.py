@@ -27,6 +27,7 @@ PROGRAMS = [
 SAYS = {
     "articles/articles": ["published 'Now'", "published 'Later'", "All articles are published."],
     "digests": ["The digest of ", "Finished jobs are kept for 7 days."],
+    "orders": ["paid 1990 cents", "shipped 7-0, 7-1, 7-2"],
     "mailer": ["To ann@example.org: Welcome", "To bob@example.org: Welcome", "All letters are sent."],
     "outbox": [" once more, known already", "delivery of job "],
     "reports": ["Sales: page 5 of 5 (attempt 1)", "All reports are ready."],

@@ -26,7 +26,7 @@ PUBLIC = {
         Access Ack AdvisoryLock App Archive Backoff Batch BatchEnded Call Context Cron Dead Drop Enqueued Event
         Every Id Job
         JobGroup JobRecord Lease Lifecycle Outcome QueueTable Retention Retry RowLock RowlockError SafeError Secret
-        Settings Snooze State StopReason Ttl current_context
+        Settings Signal Snooze State StopReason Ttl current_context
     """,
     "rowlock.types": """
         DatabaseStatus Problem ProblemKind Status
@@ -35,7 +35,7 @@ PUBLIC = {
         HealthReport JobFilter JobOptions LimitInfo Limits LoopReport Metric Page Progress QueueInfo Queues Reason
         RetentionPlan RetentionView Sample ScheduleInfo ScheduleOptions
         ScheduleState Schedules StoredJobs SubscribeOptions Subscription
-        SweepReport TableSweep WorkerInfo Workers
+        JobSteps SignalInfo StepInfo Steps SweepReport TableSweep WorkerInfo Workers
     """,
     "rowlock.testing": """
         EnqueuedJob Failure KitError KitValueError TestApp assert_idempotent context fault
@@ -46,8 +46,8 @@ PUBLIC = {
         declared_jobs declared_limits declared_queues enqueue enqueue_many findings health include job jobs lifecycle
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
         in_schema schedule schemas
-        retention_guard schedules send_task settings stop subscribe subscriptions task validate worker worker_thread
-        workers around_worker load on_load
+        retention_guard schedules send_task settings steps stop subscribe subscriptions task validate worker
+        worker_thread workers around_worker load on_load
     """,
     "JobGroup": """
         actor app database declare job jobs site subscribe subscriptions task
@@ -56,6 +56,7 @@ PUBLIC = {
         aenqueue aenqueue_many aliases apply_async await_result backoff database dedupe_for dedupe_ms defer defer_async
         delay enqueue enqueue_many executor expires file fingerprints handler has_handler is_async lease limit line lock
         max_attempts module name names overrun prepare priority queue result retry_on schedule send timeout timeout_ms
+        asignal signal
         transactional using wait_result wants_context where count_interruptions soft_timeout drop_arguments
     """,
 }

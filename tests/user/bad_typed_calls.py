@@ -2,11 +2,12 @@
 
 # pyright: reportMissingParameterType=false, reportUnknownParameterType=false, reportUnknownMemberType=false
 
-from typing import Any
+from typing import Any, assert_type
 
 from sqlalchemy.orm import Session
 
-from rowlock import App, BatchEnded, Context
+from rowlock import App, BatchEnded, Context, Retry, Signal
+from rowlock.errors import JobFailed
 
 app = App(max_attempts=5, timeout="30s")
 
@@ -72,3 +73,34 @@ async def calls(session: Session) -> None:
     hook.enqueue({}, colour=1)  # error
     finish.prepare()  # error
     app.enqueue_many([send])  # error
+
+
+approval = Signal[int]("approval")
+
+
+@app.job(keep_result="1h")
+async def words(ctx: Context, count: int) -> list[str] | Retry:
+    return []
+
+
+def length(text: str) -> int:
+    return len(text)
+
+
+async def with_steps(ctx: Context) -> None:
+    assert_type(ctx.step("a", length, "x"), int)
+    assert_type(ctx.transaction("b", length, text="x"), int)
+    assert_type(await ctx.astep("c", deliver.handler, ctx, 1, {}), None)
+    assert_type(ctx.wait_signal("d", approval, timeout="3d"), int)
+    assert_type(ctx.child("e", send.using(priority=1).prepare(7)), bool)
+    assert_type(await ctx.achild("f", words.prepare(1)), list[str])
+    assert_type(ctx.children("g", (send.prepare(n) for n in range(3))), list[bool])
+    assert_type(ctx.children("h", [words.prepare(1)]), list[list[str]])
+    assert_type(ctx.children("i", [send.prepare(1)], return_exceptions=True), list[bool | JobFailed])
+    send.using(key=7).signal(approval, 1)
+    send.signal(approval, "yes", id=7)  # error
+    ctx.step("j", length, 1)  # error
+    await ctx.astep("k", length, "x")  # error
+    ctx.wait_signal("l", approval)  # error
+    ctx.child("m", send.prepare("7"))  # error
+    ctx.child("n", send.enqueue(7))  # error

@@ -40,6 +40,8 @@ class JobFilter(TypedDict, total=False):
     """The name of the worker that runs the job, or ran its last attempt."""
     batch: int | None
     """The id of a batch that the job is a member of."""
+    waiting: bool
+    """True matches only the pending jobs that sleep, or wait for a signal or their children."""
     search: str | None
     """Words, at most 200 characters in all. Each must be the job's id, or a part of its name, key, last error, lock
     or arguments. Case is ignored, and there are no wildcards."""
@@ -82,6 +84,7 @@ def checked_filter(
     lock: str | None = None,
     worker: str | None = None,
     batch: int | None = None,
+    waiting: bool = False,
     search: str | None = None,
     search_payloads: bool = True,
 ) -> Filter:
@@ -111,6 +114,7 @@ def checked_filter(
         lock=lock,
         worker=worker,
         batch=None if batch is None else checked_number(batch, what="batch", high=MAX_ID),
+        waiting=True if waiting else None,
         search=None if search is None else TextSearch(_words(search), search_payloads),
     )
 

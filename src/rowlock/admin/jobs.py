@@ -60,6 +60,13 @@ def _page_query(filter: JobFilter, limit: int, after: int | None, timeout: Durat
     return partial(scan, filter=wanted, limit=limit, after=after, timeout_s=checked_timeout(timeout).total_seconds())
 
 
+def _check_replay_options(action: Action, *, runnable: bool, restart: bool) -> None:
+    if (runnable or restart) and action is not Action.REPLAY:
+        raise ArgumentError(f"{action} has no option {'runnable' if runnable else 'restart'}; only replay has")
+    if runnable and restart:
+        raise ArgumentError("runnable and restart exclude each other; give one of them")
+
+
 class StoredJobs:
     """The stored jobs of an application: `app.jobs`.
 
@@ -234,6 +241,7 @@ class StoredJobs:
         id: int | None = None,
         *,
         runnable: bool = False,
+        restart: bool = False,
         connection: Sync | None = None,
         **options: Unpack[ChangeOptions],
     ) -> BulkResult:
@@ -248,6 +256,7 @@ class StoredJobs:
             id: The id of one job. Leave it out to select jobs by filters.
             runnable: Select only blocked jobs that this program can now run, as after a deploy. They keep their attempt
                 counts and expiry. This needs no other filter.
+            restart: Delete the jobs' saved steps and their signals, so that every step runs again.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
             **options: The filters and other options of `ChangeOptions`.
 
@@ -262,19 +271,26 @@ class StoredJobs:
             InvalidState: The state of the job with this `id` doesn't allow it.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
-        return run(*self._change(Action.REPLAY, id, runnable=runnable, **options), connection, who="jobs.replay")
+        return run(
+            *self._change(Action.REPLAY, id, runnable=runnable, restart=restart, **options),
+            connection,
+            who="jobs.replay",
+        )
 
     async def areplay(
         self,
         id: int | None = None,
         *,
         runnable: bool = False,
+        restart: bool = False,
         connection: Async | None = None,
         **options: Unpack[ChangeOptions],
     ) -> BulkResult:
         """`replay` for async code, with the same arguments, result and errors."""
         return await arun(
-            *self._change(Action.REPLAY, id, runnable=runnable, **options), connection, who="jobs.areplay"
+            *self._change(Action.REPLAY, id, runnable=runnable, restart=restart, **options),
+            connection,
+            who="jobs.areplay",
         )
 
     def purge(
@@ -409,14 +425,15 @@ class StoredJobs:
         app = self._app
         return KnownVersions(app, db), app.settings.job.unknown_ms
 
-    def _requeue(self, action: Action, db: Database, wanted: Filter, *, runnable: bool) -> bulk.Change:
+    def _requeue(self, action: Action, db: Database, wanted: Filter, *, runnable: bool, restart: bool) -> bulk.Change:
         versions = KnownVersions(self._app, db)
         if action is Action.RERUN:
             return Rerun(db, versions)
         if runnable:
             return ReplayRunnable(db, versions)
         # Somebody cancelled those jobs on purpose, so a filter such as `job=…` must not bring them back.
-        return Replay(db, versions, cancelled=wanted.state is not None or replace(wanted, ids=None) == Filter())
+        cancelled = wanted.state is not None or replace(wanted, ids=None) == Filter()
+        return Replay(db, versions, cancelled=cancelled, restart=restart)
 
     def _change(
         self,
@@ -424,6 +441,7 @@ class StoredJobs:
         id: int | None,
         *,
         runnable: bool = False,
+        restart: bool = False,
         ids: Collection[int] | None = None,
         limit: int | None = None,
         dry_run: bool = False,
@@ -437,8 +455,7 @@ class StoredJobs:
         by, limit = checked_by(by), checked_max(limit)
         if progress is not None and not callable(progress):
             raise ArgumentError(f"progress is {shown(progress)}; give a function that takes the number of changed jobs")
-        if runnable and action is not Action.REPLAY:
-            raise ArgumentError(f"{action} has no option runnable; only replay has")
+        _check_replay_options(action, runnable=runnable, restart=restart)
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
         if id is None and wanted == Filter() and not runnable:
@@ -451,7 +468,11 @@ class StoredJobs:
             if id is None:
                 return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, progress=progress)
             return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run)
-        changing = _CHANGES[action](db) if action in _CHANGES else self._requeue(action, db, wanted, runnable=runnable)
+        changing = (
+            _CHANGES[action](db)
+            if action in _CHANGES
+            else self._requeue(action, db, wanted, runnable=runnable, restart=restart)
+        )
         if id is None:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:

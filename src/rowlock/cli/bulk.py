@@ -50,12 +50,18 @@ MaxOption = Annotated[
     ),
 ]
 Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs that this program can now run.")]
+Restart = Annotated[
+    bool, typer.Option("--restart", help="Delete saved steps and signals, so that all steps run again.")
+]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
 
 
 def _command(verb: str, done: str, help: str) -> Callable[..., None]:
-    """Create the command for `verb`. Only replay has --runnable. `done` is the verb's participle, for messages."""
+    """Create the command for `verb`. Only replay has --runnable and --restart.
+
+    `done` is the verb's participle, for messages.
+    """
 
     @exit_on_error
     def change(
@@ -74,6 +80,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         batch: Batch = None,
         search: Search = None,
         runnable: Runnable = False,
+        restart: Restart = False,
         limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
@@ -104,8 +111,8 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
 
         with closing(application_for(app, database)) as loaded_app:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
-            if runnable:
-                method = partial(method, runnable=True)
+            if runnable or restart:
+                method = partial(method, runnable=runnable, restart=restart)
             run = partial(method, id, limit=limit, by=by, database=database, **filter)
             if id is None and not yes and not dry_run:
                 result = run(dry_run=True)
@@ -125,7 +132,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
 
     if verb != "replay":  # Typer reads the options from the signature
         signature = inspect.signature(change, eval_str=True)
-        parameters = [each for each in signature.parameters.values() if each.name != "runnable"]
+        parameters = [each for each in signature.parameters.values() if each.name not in {"runnable", "restart"}]
         vars(change)["__signature__"] = signature.replace(parameters=parameters)
     change.__doc__ = help
     return change
@@ -141,6 +148,8 @@ replay = _command(
     command asks, unless --yes is given.
 
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
+
+    A job with steps goes on after the saved ones, unless --restart is given.
 
     After a deploy, --runnable selects the jobs that were blocked as unknown_job, schema_mismatch or invalid_policy, and
     that this program can now run. They keep their attempt counts and expiry. It needs no other filter.

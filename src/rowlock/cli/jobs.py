@@ -13,7 +13,7 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application_for
-from rowlock.cli.options import Application, DatabaseOption, Json
+from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.output import instant, shortened
 from rowlock.model.durations import SPANS, parsed
 from rowlock.model.error_text import innermost_frame
@@ -22,6 +22,7 @@ from rowlock.model.validation import did_you_mean
 
 if TYPE_CHECKING:
     from rowlock.app import App
+    from rowlock.features.steps.inspection import JobSteps, StepInfo
     from rowlock.store.admin.counts import Count
     from rowlock.store.admin.records import JobRecord
     from rowlock.store.failed_attempts import FailedAttempt
@@ -76,6 +77,7 @@ Search = Annotated[
         show_default=False,
     ),
 ]
+Waiting = Annotated[bool, typer.Option("--waiting", help="Only jobs that sleep, or wait for a signal or children.")]
 Timeout = Annotated[
     str | None,
     typer.Option(
@@ -89,7 +91,7 @@ After = Annotated[
 ]
 Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MAX_BIGINT, help="The job's id.", show_default=False)]
 Payload = Annotated[
-    bool, typer.Option("--payload", help="Show the payload and the result, too. They may contain secrets.")
+    bool, typer.Option("--payload", help="Show the payload, results and signals, too. They may contain secrets.")
 ]
 
 
@@ -107,6 +109,7 @@ def list_(
     lock: Lock = None,
     worker: Worker = None,
     batch: Batch = None,
+    waiting: Waiting = False,
     search: Search = None,
     limit: Limit = 50,
     after: After = None,
@@ -135,6 +138,7 @@ def list_(
             lock=lock,
             worker=worker,
             batch=batch,
+            waiting=waiting,
             search=search,
             limit=limit,
             after=after,
@@ -160,7 +164,7 @@ def list_(
 def show(
     id: Id, app: Application = None, payload: Payload = False, database: DatabaseOption = None, json: Json = False
 ) -> None:
-    """Show one job: why it isn't running or how it ended, its fields, and its last attempts that didn't succeed.
+    """Show one job: why it isn't running or how it ended, its fields, its steps, and its last failed attempts.
 
     \b
     Examples:
@@ -171,6 +175,7 @@ def show(
         record = loaded_app.jobs.get(id, database=database)
         why = loaded_app.jobs.explain(id, database=database)
         attempts = loaded_app.jobs.attempts(id, database=database)
+        steps = loaded_app.steps.get(id, values=payload, database=database)
         stored: dict[str, bytes | None] = {}
         if payload:
             stored["payload"] = loaded_app.jobs.payload(id, database=database)
@@ -180,14 +185,14 @@ def show(
         name: None if value is None else value.decode("utf-8", "backslashreplace") for name, value in stored.items()
     }
     if json:
-        output.document(
-            {**_as_json(record), **more, "explanation": asdict(why), "attempts": list(map(asdict, attempts))}
-        )
+        history = {"attempts": list(map(asdict, attempts)), **asdict(steps)}
+        output.document({**_as_json(record), **more, "explanation": asdict(why), **history})
         return
     more = more or {"payload": "hidden; --payload shows it"}
     output.line(output.readable(f"job {id} is {why.state}: {why.sentence}") + "\n")
     fields = {**asdict(record), "progress": record.progress, **more}
     output.table(("field", "value"), [(name, cell(value)) for name, value in fields.items()])
+    _print_steps(steps)
     if attempts:
         output.line("")
         output.table(("attempt", "ended", "worker", "outcome", "error"), [_attempt(each) for each in attempts])
@@ -229,6 +234,54 @@ def explain(id: Id, app: Application = None, database: DatabaseOption = None, js
     with closing(application_for(app, database)) as loaded_app:
         found = loaded_app.jobs.explain(id, database=database)
     output.answer(f"job {found.id} is {found.state}: {found.sentence}", asdict(found), json=json)
+
+
+@exit_on_error
+def signal(
+    id: Id,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The signal's name.", show_default=False)],
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="The value, as JSON.", show_default=False)],
+    app: Application = None,
+    dedupe: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="The job takes only one such signal.", show_default=False)
+    ] = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    json: Json = False,
+) -> None:
+    """Send a signal to a job. It is kept until the job waits for it.
+
+    The application must declare the signal, and the value must fit its type.
+
+    \b
+    Examples:
+      rowlock jobs signal 42 approval true newsroom.main:app
+      rowlock jobs signal 42 review '{"ok": false}' --by ada
+    """
+    with closing(application_for(app, database)) as loaded_app:
+        loaded_app.steps.signal(id, name, value, dedupe=dedupe, by=by, database=database)
+    output.answer(output.readable(f"signal {name!r} sent to job {id}"), {"id": id, "signal": name}, json=json)
+
+
+def _print_steps(found: JobSteps) -> None:
+    if found.parents:
+        output.line(f"\nit is a child of job {', '.join(map(str, found.parents))}")
+    if found.steps:
+        output.line("")
+        output.table(("step", "kind", "status", "started", "saved", "detail"), list(map(_step, found.steps)))
+    if found.signals:
+        output.line("")
+        rows = [(each.name, instant(each.sent_at), each.value or "") for each in found.signals]
+        output.table(("unread signal", "sent", "value"), rows)
+
+
+def _step(step: StepInfo) -> tuple[str, ...]:
+    detail = step.value or ""
+    if step.batch is not None:
+        detail = f"batch {step.batch}: {', '.join(f'{count} {state}' for state, count in step.children.items())}"
+    elif step.status == "waiting" and step.until is not None:
+        detail = f"{'' if step.signal is None else f'for {step.signal!r} '}until {instant(step.until)}"
+    return step.name, step.kind, step.status, instant(step.started_at), instant(step.saved_at), detail
 
 
 def note_unknown(loaded_app: App, job: str | None) -> None:

@@ -65,6 +65,7 @@ root.add_typer(
         cancel=bulk.cancel,
         run_now=bulk.run_now,
         rerun=bulk.rerun,
+        signal=jobs.signal,
     ),
     name="jobs",
 )

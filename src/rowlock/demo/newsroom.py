@@ -1,7 +1,7 @@
 """The newsroom: the application that the demo's workers run.
 
-It is an ordinary program with a SQLAlchemy model, two jobs and an App. An article's `trouble` column makes its job fail
-or run slowly.
+It is an ordinary program with a SQLAlchemy model, three jobs and an App. An article's `trouble` column makes its job
+fail or run slowly.
 """
 
 from __future__ import annotations
@@ -32,7 +32,12 @@ TIMEOUT_S = 2.5
 FAILS_TWICE = "its source fails twice"
 SLOW = "its press is slow"
 
+STAGES = ("collect", "lay out", "send")
+"""The steps of the newsletter."""
+
 jobs = JobGroup()
+_press_runs = threading.Event()
+"""Set while this worker runs the slow job. The demo kills that worker."""
 
 
 class Base(DeclarativeBase):
@@ -68,6 +73,14 @@ class Accident(Base):
     record: Mapped[int] = mapped_column(primary_key=True)
     attempt: Mapped[int]
     claimed_by: Mapped[str]
+
+
+class Stage(Base):
+    """A start of one of the newsletter's steps."""
+
+    __tablename__ = "stage"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str]
 
 
 @dataclass(frozen=True)
@@ -125,9 +138,29 @@ def front_page(ctx: Context) -> None:
 
 def _print_slowly(ctx: Context) -> None:
     """Keep the job running until the demo has killed a worker, so that the kill interrupts it."""
-    while not _accident_happened():
-        if ctx.stopping:
-            raise Snooze(0)
+    _press_runs.set()
+    try:
+        while not _accident_happened():
+            if ctx.stopping:
+                raise Snooze(0)
+            time.sleep(0.02)
+    finally:
+        _press_runs.clear()
+
+
+@jobs.job(name="news.newsletter", max_attempts=8, timeout=TIMEOUT_S, lease=LEASE_S, backoff=Backoff(base=0.1, cap=1))
+def newsletter(ctx: Context) -> None:
+    """Take three steps. The last lasts until the demo has killed its worker."""
+    for name in STAGES:
+        ctx.step(name, _run_stage, ctx, name)
+
+
+def _run_stage(ctx: Context, name: str) -> None:
+    with Session(engine()) as session, session.begin():
+        session.add(Stage(name=name))
+    while name == STAGES[-1] and not _accident_happened():
+        if ctx.stopping or not _press_runs.is_set():  # move to the worker that will be killed
+            raise Snooze(0.05)
         time.sleep(0.02)
 
 

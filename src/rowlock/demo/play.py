@@ -40,13 +40,16 @@ class Play:
         try:
             slow, failing = self._write(read)
             garbled = self._damage()
+            letter = newsroom.newsletter.enqueue().id
             self.workers += [Worker("A", self.home), Worker("B", self.home)]
             self._wait(lambda: all(worker.ready for worker in self.workers), "two workers")
             self.screen.happened(f"two workers ready: {' and '.join(map(str, self.workers))}")
             self._wait_for_success(failing)
             attempt = app.jobs.get(failing).attempt
             self.screen.happened(f"the source of job {failing} failed twice; attempt {attempt} published it")
-            victim, survivor, takeover_s = self._kill_and_recover(slow)
+            victim, survivor, takeover_s = self._kill_and_recover(slow, letter)
+            self._wait_for_success(letter)
+            self.screen.happened(f"job {letter}, killed too, went on at its third step", "bold green")
             self._wait(lambda: self._published() == len(read), "every article to be published")
             self.screen.happened(f"{len(read)} of {len(read)} articles published")
             self._wait_for_success(newsroom.front_page.using(key="front page").enqueue().id)
@@ -91,8 +94,8 @@ class Play:
         self.screen.happened(f"the payload of job {record} damaged by plain SQL")
         return record
 
-    def _kill_and_recover(self, slow: int) -> tuple[Worker, Worker, float]:
-        """Kill the worker that is running the slow job, and wait until the other worker has claimed that job.
+    def _kill_and_recover(self, slow: int, letter: int) -> tuple[Worker, Worker, float]:
+        """Kill the worker that is running the slow job and the newsletter. Wait until the other has claimed the first.
 
         Return the killed worker, the survivor, and the seconds from the kill to the new claim.
         """
@@ -101,7 +104,9 @@ class Play:
             record = app.jobs.get(slow)
             with Session(self.engine) as session:
                 begun = session.scalar(sa.select(Article.attempt).where(Article.record == slow)) == record.attempt
-            return begun and record.state == "running"
+            other = app.jobs.get(letter)
+            together = other.state == "running" and other.claimed_by == record.claimed_by
+            return begun and record.state == "running" and together and len(app.steps.get(letter).steps) == 2
 
         self._wait(is_begun, f"job {slow} to be in work")
         owner = app.jobs.get(slow).claimed_by

@@ -72,12 +72,17 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
 
         rows = query("""
             SELECT h.record, h.attempt, j.attempt AS job_attempt, j.state, j.claimed_by <> h.claimed_by AS elsewhere
-            FROM accident h JOIN rowlock_job j ON j.id = h.record ORDER BY h.record
+            FROM accident h JOIN rowlock_job j ON j.id = h.record WHERE j.job = 'news.publish' ORDER BY h.record
         """)
         taken = [row for row in rows if row.state == "succeeded" and row.elsewhere and row.job_attempt > row.attempt]
         shown = ", ".join(f"job {row.record}: attempt {row.attempt} died, {row.job_attempt} published" for row in rows)
         shown += f"; takeover in {facts.takeover_s:.1f} s"
         yield Proof(len(taken) == len(rows) > 0, f"{facts.survivor} took over what {facts.killed} held", shown)
+
+        *saved, last = query("SELECT name, count(*) AS starts FROM stage GROUP BY name ORDER BY min(id)")
+        held = [row.starts for row in saved] == [1, 1] and last.starts > 1
+        shown = ", ".join(f"{row.name}: {row.starts}" for row in (*saved, last))
+        yield Proof(held, "saved steps didn't run again", f"starts of {shown}")
 
         [row] = query("""
             SELECT (SELECT count(*) FROM article WHERE slug = 'spiked') AS articles,

@@ -20,7 +20,7 @@ from rowlock.django.task import Task
 from rowlock.django.task_job import TaskJob, new_result
 from rowlock.errors import NotFound
 from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call
+from rowlock.model.job import Call, ConfiguredJob
 from rowlock.worker.monitoring.error_log import log
 
 
@@ -79,6 +79,11 @@ class Backend(BaseTaskBackend):
     def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
         """Return a validated call of the task without storing it. Raises TypeError as `enqueue` does."""
         return self._job_of(task).prepare(task, to_json_value(args), to_json_value(kwargs), None)
+
+    def receiver(self, task: Any) -> ConfiguredJob[...]:
+        """Return the task's job, with the options of `using` that address a signal."""
+        options = {name: value for name, value in task.enqueue_options.items() if name in ("key", "detached")}
+        return self._job_of(task).job.using(**options)
 
     def get_result(self, result_id: str) -> Any:
         """Return the `TaskResult` with this id. Raises `TaskResultDoesNotExist`."""

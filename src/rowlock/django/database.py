@@ -39,6 +39,7 @@ class DjangoDatabase(Database):
     program = "manage.py rowlock"
     full_errors_option = 'OPTIONS["ERRORS"] = "full"'
     wrong_database_advice = "the option URL in TASKS must lead to the same database as DATABASES"
+    has_async_transactions = False
     signal_pause_s = 0.02
     """The pause between two batches of `task_finished` signals. Each batch costs a thread switch."""
 
@@ -125,6 +126,10 @@ class DjangoDatabase(Database):
     @override
     def ambient_connection(self) -> AbstractContextManager[Connection | None]:
         return self.joined() if self.wrapper.in_atomic_block else nullcontext()
+
+    @override
+    def in_framework_transaction(self) -> bool:
+        return any(not block._from_testcase for block in self.wrapper.atomic_blocks[-1:])  # noqa: SLF001
 
     @override
     def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T]:

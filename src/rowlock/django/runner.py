@@ -52,8 +52,8 @@ class TaskRunner:
 
     def __init__(self, app: Host) -> None:
         self._app = app
-        self._running: dict[tuple[int | None, int | None], Any] = {}
-        """The `TaskResult` of each unsettled attempt, by job id and attempt. This saves a query on success."""
+        self._running: dict[int | None, Any] = {}
+        """The `TaskResult` of each unsettled attempt, by job id. This saves a query on success."""
         self._finished: dict[asyncio.AbstractEventLoop, asyncio.Queue[tuple[Event, Any]]] = {}
 
     def handler(self, task_job: TaskJob) -> Callable[..., Any]:
@@ -103,13 +103,13 @@ class TaskRunner:
                 worker_ids=[this_process.name()],
             )
         if self._finished:  # empty in a handler subprocess, where `on_event` would never remove the entry
-            self._running[ctx.id, ctx.attempt] = result
+            self._running[ctx.id] = result
         _send(signals.task_started, result)
         return result
 
     def on_event(self, event: Event) -> None:
         """Queue `task_finished` if the event ends a task. This runs on the worker's event loop."""
-        result = self._running.pop((event.id, event.attempt), None)
+        result = self._running.pop(event.id, None)
         has_ended = event.name in ("dead", "blocked") or event.state in (State.SUCCEEDED, State.CANCELLED)
         if has_ended and (result is not None or self._app.find_task(event.job or "")):
             self._finished[asyncio.get_running_loop()].put_nowait((event, result))

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
-from typing import Any, Self
+from typing import Any, Self, TypeVar
+
+from asgiref.sync import sync_to_async
 
 from rowlock.declare.group import JobOptions
 from rowlock.django import compat
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import Call
+from rowlock.model.steps import Signal
 from rowlock.model.validation import did_you_mean
 
 # The excluded options have Django equivalents, such as `queue_name`, or don't apply to untyped arguments.
@@ -22,6 +25,7 @@ _HINTS = {
     "apply_async": "; write .using(…).enqueue(…)",
     "handler": "; write .call(…) to run it here",
 }
+T = TypeVar("T")
 _BaseTask: Any = compat.Task
 _DJANGO_FIELDS = frozenset(each.name for each in fields(_BaseTask))
 
@@ -60,6 +64,21 @@ class Task(_BaseTask):
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call:
         """Return a validated call for `app.enqueue_many`, `app.batch` or a schedule. Raises as `enqueue` does."""
         return self.get_backend().prepare(self, args, kwargs)
+
+    def signal(self, signal: Signal[T], value: T, *, id: int | str | None = None, dedupe: str | None = None) -> int:
+        """Send a value to a task that waits for it: `fulfil.using(key="order:7").signal(approval, True)`.
+
+        It commits and rolls back with `atomic()`. Arguments, result and errors are those of `job.signal`, and `id`
+        can also be the id of a `TaskResult`.
+        """
+        number: Any = int(id) if isinstance(id, str) and id.isdecimal() and len(id) < 20 else id
+        return self.get_backend().receiver(self).signal(signal, value, id=number, dedupe=dedupe)
+
+    async def asignal(
+        self, signal: Signal[T], value: T, *, id: int | str | None = None, dedupe: str | None = None
+    ) -> int:
+        """`signal` for async code, with the same arguments, result and errors."""
+        return await sync_to_async(self.signal)(signal, value, id=id, dedupe=dedupe)
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"a Django task has no attribute {name!r}{_HINTS.get(name, '')}")

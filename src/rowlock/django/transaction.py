@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Generator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
 import django.db
@@ -15,20 +15,20 @@ from rowlock.django.connection import causes
 from rowlock.django.dialects import vendor_of
 from rowlock.django.session_watch import watch_of
 from rowlock.errors import TransactionMisuse
-from rowlock.model.settlement import Settlement
 from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.qualify import qualifying
 from rowlock.store.sessions.handler_transaction import INITIAL_STATE, HandlerTransaction
 from rowlock.store.sessions.protocols import RecordSource
-from rowlock.store.types import SettleResult
 from rowlock.worker.monitoring.error_log import log_failure
 
 
 class AtomicTransaction(HandlerTransaction):
     """A handler's transaction on Django's connection. Closing `atomic` exits the block."""
 
-    def __init__(self, db: SqlContext, source: RecordSource, conn: Connection, wrapper: Any, atomic: ExitStack) -> None:
+    def __init__(
+        self, db: SqlContext, source: RecordSource | None, conn: Connection, wrapper: Any, atomic: ExitStack
+    ) -> None:
         super().__init__(db, source, conn)
         self._wrapper = wrapper
         self._vendor = vendor_of(wrapper)
@@ -96,9 +96,10 @@ class AtomicTransaction(HandlerTransaction):
         return True
 
     @override
-    def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+    @contextmanager
+    def _own_statements(self) -> Generator[None]:
         with qualifying(self.sync, self.db), self._vendor.unicode(self._wrapper):
-            return super()._settle(settlements)
+            yield
 
     @override
     def commit(self) -> None:

@@ -10,6 +10,7 @@ from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.features.results.feature import ResultsFeature
 from rowlock.features.retention.feature import RetentionFeature
 from rowlock.features.schedules.feature import SchedulesFeature
+from rowlock.features.steps.feature import StepsFeature
 from rowlock.store.feature import StoreFeature
 
 FEATURES: tuple[StoreFeature, ...] = (
@@ -18,6 +19,7 @@ FEATURES: tuple[StoreFeature, ...] = (
     SchedulesFeature(),
     ExpiryFeature(),
     DebounceFeature(),
+    StepsFeature(),
     BatchesFeature(),
     RetentionFeature(),
     QueueTablesFeature(),

@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
 import msgspec
 
-from rowlock.errors import LeaseLost, NotShared, TransactionMisuse
+from rowlock.errors import JobFailed, LeaseLost, NotShared, StepError, TransactionMisuse
 from rowlock.model.attachments import Attachment
 from rowlock.model.batches import Batch, batch_id
+from rowlock.model.durations import Duration
+from rowlock.model.outcomes import AnyOutcome
 from rowlock.model.progress import checked_progress
+from rowlock.model.steps import ChildCall, ChildrenWait, Signal, SignalWait, Sleep, StepMethods
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import Connection
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session
+
+P = ParamSpec("P")
+T = TypeVar("T")
+_AsyncChild: TypeAlias = ChildCall[Callable[..., Coroutine[Any, Any, T | AnyOutcome]]]
+_SyncChild: TypeAlias = ChildCall[Callable[..., T | AnyOutcome]]
 
 _EMPTY: Mapping[str, str] = MappingProxyType({})
 
@@ -64,6 +72,7 @@ class Context:
         "_headers",
         "_is_held",
         "_on_attach",
+        "_open_steps",
         "_stop_reason",
         "_stopping",
         "_transaction",
@@ -88,11 +97,11 @@ class Context:
     """The job's name as it is declared here. The job may have been enqueued under an alias."""
     key: str | None
     attempt: int
-    """The number of this execution, 1 for the first."""
+    """The number of this execution, 1 for the first. Each saved step sets it back to 1."""
     max_attempts: int
     """The maximum number of attempts."""
     deadline: datetime
-    """When this attempt times out, in UTC."""
+    """When this attempt times out, in UTC. Each saved step moves it."""
     queue: str
     database: str
     """The name of the database that has the job. A tenant schema is appended, as in "default.t7"."""
@@ -139,6 +148,7 @@ class Context:
         self.schema = schema
         self._is_held: Callable[[], bool] | None = None
         self._on_attach: Callable[[Attachment], None] | None = None
+        self._open_steps: Callable[[Context], StepMethods] | None = None
         self._stopping = False
         self._stop_reason: StopReason | None = None
         self._transaction: Transaction | None = None
@@ -206,12 +216,179 @@ class Context:
         if self._on_attach is not None:
             self._on_attach(attachment)
 
+    # --- steps ----------------------------------------------------------------------------------------------
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function and save its result: `ctx.step("charge", charge, order)`. Later attempts skip the call.
+
+        Every attempt runs the handler from the top, so code outside of steps runs again. A crash just before the
+        result is saved repeats the call. `max_attempts` and `timeout` count from the last saved step.
+
+        If the function raises, the attempt ends, whatever the handler catches, and is retried as usual.
+
+        Args:
+            name: The step's name, 1..255 bytes. It must be unique in the job.
+            function: The work. Its return annotation is the type of the result, which is JSON without one.
+            *args: The function's positional arguments. They aren't saved or compared.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The result as it was saved, also the first time.
+
+        Raises:
+            StepFailed: The function has failed on the last attempt, with `Dead`, or with an error outside `retry_on`.
+        """
+        return self._steps.step(name, function, args, kwargs)
+
+    async def astep(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """`step` for an async function, with the same arguments, result and errors. Several can run in parallel."""
+        return await self._steps.astep(name, function, args, kwargs)
+
+    def transaction(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a step whose database writes, enqueues and signals commit with its result, and so happen exactly once.
+
+        The function writes with `ctx.connection` or `ctx.session()`. In Django, it runs in `atomic()`.
+
+        Args:
+            name: As for `step`.
+            function: As for `step`. If it raises, its writes are rolled back.
+            *args: The function's positional arguments.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            The result as it was saved.
+
+        Raises:
+            StepFailed: As for `step`.
+        """
+        return self._steps.transaction(name, function, args, kwargs)
+
+    async def atransaction(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """`transaction` for an async function, which writes with `ctx.aconnection` or `ctx.asession()`."""
+        return await self._steps.atransaction(name, function, args, kwargs)
+
+    def sleep(self, name: str, until: Duration | datetime) -> None:
+        """Wait without a slot: `ctx.sleep("cool off", "14d")`. The attempt ends, and a later one goes on from here.
+
+        Args:
+            name: As for `step`.
+            until: A datetime with a time zone, or a duration of 0 to 10 years: seconds, a timedelta or a string.
+        """
+        self._steps.wait(name, Sleep(until))
+
+    async def asleep(self, name: str, until: Duration | datetime) -> None:
+        """`sleep` for async code, with the same arguments."""
+        await self._steps.await_(name, Sleep(until))
+
+    def wait_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> T:
+        """Wait without a slot for a signal from `job.signal`. Signals that came earlier count, the oldest first.
+
+        Args:
+            name: As for `step`.
+            signal: The kind of signal.
+            timeout: The maximum wait, 0 to 10 years: seconds, a timedelta or a string such as "3d".
+
+        Returns:
+            The signal's value.
+
+        Raises:
+            SignalTimeout: No signal came in time.
+        """
+        return self._steps.wait(name, SignalWait(signal, timeout))
+
+    async def await_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> T:
+        """`wait_signal` for async code, with the same arguments, result and errors."""
+        return await self._steps.await_(name, SignalWait(signal, timeout))
+
+    @overload
+    def child(self, name: str, call: _AsyncChild[T]) -> T: ...
+    @overload
+    def child(self, name: str, call: _SyncChild[T]) -> T: ...
+    def child(self, name: str, call: Any) -> Any:
+        """Enqueue a job once, and wait for it without a slot: `ctx.child("label", label.prepare(parcel))`.
+
+        Args:
+            name: As for `step`.
+            call: As for `children`.
+
+        Returns:
+            The child's result.
+
+        Raises:
+            StepFailed: The child is dead, cancelled or purged. `__cause__` is its `JobFailed`.
+        """
+        return self._steps.wait(name, ChildrenWait([call], return_exceptions=False))[0]
+
+    @overload
+    async def achild(self, name: str, call: _AsyncChild[T]) -> T: ...
+    @overload
+    async def achild(self, name: str, call: _SyncChild[T]) -> T: ...
+    async def achild(self, name: str, call: Any) -> Any:
+        """`child` for async code, with the same arguments, result and errors."""
+        return (await self._steps.await_(name, ChildrenWait([call], return_exceptions=False)))[0]
+
+    @overload
+    def children(self, name: str, calls: Iterable[_AsyncChild[T]]) -> list[T]: ...
+    @overload
+    def children(self, name: str, calls: Iterable[_SyncChild[T]]) -> list[T]: ...
+    @overload
+    def children(
+        self, name: str, calls: Iterable[_AsyncChild[T]], *, return_exceptions: bool
+    ) -> list[T | JobFailed]: ...
+    @overload
+    def children(
+        self, name: str, calls: Iterable[_SyncChild[T]], *, return_exceptions: bool
+    ) -> list[T | JobFailed]: ...
+    def children(self, name: str, calls: Iterable[Any], *, return_exceptions: bool = False) -> list[Any]:
+        """Enqueue jobs once, and wait without a slot until all have ended.
+
+        Args:
+            name: As for `step`.
+            calls: At most 100,000 calls from `job.prepare(…)`, in this job's database and schema, without `batch` or
+                `debounce`. A job that returns a value needs `keep_result`. Later attempts don't read `calls`.
+            return_exceptions: Return a `JobFailed` for each child that didn't succeed, instead of raising.
+
+        Returns:
+            The children's results, in the order of the first attempt's calls.
+
+        Raises:
+            StepFailed: A child is dead, cancelled or purged. `__cause__` is the `JobFailed` of the first.
+        """
+        return self._steps.wait(name, ChildrenWait(calls, return_exceptions=return_exceptions))
+
+    @overload
+    async def achildren(self, name: str, calls: Iterable[_AsyncChild[T]]) -> list[T]: ...
+    @overload
+    async def achildren(self, name: str, calls: Iterable[_SyncChild[T]]) -> list[T]: ...
+    @overload
+    async def achildren(
+        self, name: str, calls: Iterable[_AsyncChild[T]], *, return_exceptions: bool
+    ) -> list[T | JobFailed]: ...
+    @overload
+    async def achildren(
+        self, name: str, calls: Iterable[_SyncChild[T]], *, return_exceptions: bool
+    ) -> list[T | JobFailed]: ...
+    async def achildren(self, name: str, calls: Iterable[Any], *, return_exceptions: bool = False) -> list[Any]:
+        """`children` for async code, with the same arguments, result and errors."""
+        return await self._steps.await_(name, ChildrenWait(calls, return_exceptions=return_exceptions))
+
+    @property
+    def _steps(self) -> StepMethods:
+        if self._open_steps is None:
+            raise StepError(f"{self.job!r} can't take steps with this context; use the one that the handler gets")
+        return self._open_steps(self)
+
+    # --- transactions ---------------------------------------------------------------------------------------
+
     @property
     def connection(self) -> Connection:
         """The connection of the attempt's transaction, for a sync handler.
 
         Changes on it commit together with the settlement, or not at all. Its `commit` and `rollback` raise. Raises
-        `TransactionMisuse` in an async handler, and in a job without `transactional=True`.
+        `TransactionMisuse` in an async handler, and outside of `ctx.transaction` in a job without
+        `transactional=True`.
         """
         return self._require_transaction("ctx.connection").connection("ctx.connection")
 
@@ -219,7 +396,7 @@ class Context:
         """Return the ORM session of the attempt's transaction, for a sync handler. Each call returns the same one.
 
         Raises:
-            TransactionMisuse: The handler is async, or the job doesn't have `transactional=True`.
+            TransactionMisuse: The handler is async, or has no transaction. See `connection`.
         """
         return self._require_transaction("ctx.session()").session("ctx.session()")
 
@@ -249,7 +426,7 @@ class Context:
         if self._transaction is None:
             raise TransactionMisuse(
                 f"{what} was used in job {self.job!r}, which has no transaction of its own; declare the job with "
-                f"transactional=True, or open a transaction yourself"
+                f"transactional=True, use ctx.transaction, or open a transaction yourself"
             )
         return self._transaction
 
@@ -263,7 +440,15 @@ class Context:
         """Show the job's arguments. The worker calls this."""
         self.arguments = MappingProxyType(arguments)
 
-    def _join(self, transaction: Transaction) -> None:
+    def _allow_steps(self, open_steps: Callable[[Context], StepMethods]) -> None:
+        """Set the function that returns the attempt's steps. The worker calls this."""
+        self._open_steps = open_steps
+
+    def _restart(self, deadline: datetime) -> None:
+        """Count attempts and the timeout from a checkpoint. The worker calls this."""
+        self.attempt, self.deadline = 1, deadline
+
+    def _join(self, transaction: Transaction | None) -> None:
         """Give the handler its transaction. The worker calls this."""
         self._transaction = transaction
 

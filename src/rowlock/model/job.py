@@ -22,6 +22,7 @@ from typing import (
 )
 
 import msgspec
+import typing_extensions
 
 from rowlock.errors import (
     DeclarationError,
@@ -37,12 +38,13 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueReque
 from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.late_argument import LateArgument
 from rowlock.model.limits import Limit, Template, fill
-from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Retry, Snooze, ignore_result
+from rowlock.model.outcomes import AnyOutcome, Outcome, ignore_result
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.payload.versions import Versions
 from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
+from rowlock.model.steps import AttemptSteps, Signal
 from rowlock.model.validation import KEY_BYTES, check_text, did_you_mean, shown
 
 if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for annotations
@@ -56,9 +58,8 @@ if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for an
 P = ParamSpec("P")
 In = TypeVar("In")
 First = TypeVar("First", contravariant=True)
-H = TypeVar("H", covariant=True)
+H = typing_extensions.TypeVar("H", covariant=True, default=Any)
 Out = TypeVar("Out")
-AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
 
 class ResultCodec(Protocol):
@@ -89,8 +90,25 @@ class Results(Protocol):
         ...
 
 
+class StepsOfJobs(Protocol):
+    """The interface through which a job sends signals, and its attempts get their steps."""
+
+    def _send(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int: ...
+
+    def _asend(
+        self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any
+    ) -> Awaitable[int]: ...
+
+    def _open(self, job: Job[Any, Any], running: Any) -> AttemptSteps: ...
+
+
 class Enqueuer(Protocol):
     """The part of the application that a job uses to enqueue calls and read results."""
+
+    @property
+    def steps(self) -> StepsOfJobs:
+        """The implementation of `job.signal` and of steps."""
+        ...
 
     @property
     def _results(self) -> Results:
@@ -130,14 +148,14 @@ class Owner(Protocol):
         ...
 
 
-class Call(msgspec.Struct, frozen=True, gc=False):
+class Call(msgspec.Struct, Generic[H], frozen=True, gc=False):
     """A validated call of a job that isn't written yet. Created by `job.prepare(…)`.
 
-    Pass it to `app.enqueue_many` or `app.batch(then=…)`. Its arguments are already encoded, so later changes to them
-    have no effect. It can be enqueued more than once. Only `job` is public.
+    Pass it to `app.enqueue_many`, `app.batch(then=…)` or `ctx.child`. Its arguments are already encoded, so later
+    changes to them have no effect. It can be enqueued more than once. Only `job` is public.
     """
 
-    job: Job[Any, Any]
+    job: Job[Any, H]
     request: EnqueueRequest
     options: Mapping[str, Any]
     """The arguments of `using`, with `connection` and `detached`."""
@@ -152,10 +170,10 @@ class _TakesOne(Protocol[First]):
     def prepare(self, first: First, /) -> Call: ...
 
 
-class ConfiguredJob(Generic[P]):
+class ConfiguredJob(Generic[P, H]):
     """A job with options for its enqueues. Created by `job.using(…)`. It is immutable, and can be used many times."""
 
-    def __init__(self, job: Job[Any, Any], options: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+    def __init__(self, job: Job[Any, H], options: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         self._job = job
         self._options = options
         self._fields = fields
@@ -166,7 +184,7 @@ class ConfiguredJob(Generic[P]):
         *,
         detached: bool = False,
         **options: Unpack[EnqueueOptions],
-    ) -> ConfiguredJob[P]:
+    ) -> ConfiguredJob[P, H]:
         """Return this job with options for the enqueue: `send_invoice.using(session, delay="5m").enqueue(7)`.
 
         Args:
@@ -179,7 +197,7 @@ class ConfiguredJob(Generic[P]):
                 the same option of an earlier `using`.
 
         Returns:
-            A new object with `enqueue`, `enqueue_many`, their async forms, `prepare` and `using`.
+            A new object with `enqueue`, `enqueue_many`, `signal`, their async forms, `prepare` and `using`.
 
         Raises:
             EnqueueValueError: An option is unknown, has a wrong type or is out of bounds.
@@ -199,7 +217,7 @@ class ConfiguredJob(Generic[P]):
             raise
         return ConfiguredJob(job, given | joined, fields)
 
-    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call:
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[H]:
         """Validate and encode a call without writing it.
 
         Args:
@@ -207,7 +225,7 @@ class ConfiguredJob(Generic[P]):
             **kwargs: The function's keyword arguments.
 
         Returns:
-            A `Call` for `app.enqueue_many` or `app.batch(then=…)`.
+            A `Call` for `app.enqueue_many`, `app.batch(then=…)` or `ctx.child`.
 
         Raises:
             EnqueueValueError: An argument is missing or unknown. The message names the parameter.
@@ -319,6 +337,36 @@ class ConfiguredJob(Generic[P]):
             self._prepare_many(items, connection, detached, options), connection=connection
         )
 
+    def signal(self, signal: Signal[In], value: In, *, id: int | None = None, dedupe: str | None = None) -> int:
+        """Send a value to a job that waits for it: `fulfil.using(session, key="order:7").signal(approval, True)`.
+
+        The signal joins the transaction that an enqueue would join. It is kept until a `ctx.wait_signal` takes it, so
+        it can come before the wait.
+
+        Args:
+            signal: The kind of signal.
+            value: A value of the signal's type, with at most `job.payload_max` bytes as JSON.
+            id: The job's id. Without it, the signal goes to the pending or running job with the `key` of `using`.
+            dedupe: 1..255 bytes, such as a webhook's event id. The job takes only one signal with the same name and
+                `dedupe`.
+
+        Returns:
+            The id of the job.
+
+        Raises:
+            NotFound: No job with this key is pending or running, or the job with this id is gone or has succeeded.
+            EncodeError: The value doesn't fit the signal's type. Nothing is written.
+            ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
+            RowlockError: The errors of `enqueue` that are about the connection.
+        """
+        key = self._fields.get("key")
+        return self._app().steps._send(self._job, self._options, key, signal, value, id, dedupe)  # noqa: SLF001
+
+    async def asignal(self, signal: Signal[In], value: In, *, id: int | None = None, dedupe: str | None = None) -> int:
+        """`signal` for async code, with the same arguments, result and errors."""
+        key = self._fields.get("key")
+        return await self._app().steps._asend(self._job, self._options, key, signal, value, id, dedupe)  # noqa: SLF001
+
     def _app(self) -> Enqueuer:
         return self._job._app()  # noqa: SLF001 - `Job` overrides this method
 
@@ -386,7 +434,7 @@ class ConfiguredJob(Generic[P]):
         return Call(call.job, msgspec.structs.replace(call.request, **both._fields), both._options, call.placeholder)  # noqa: SLF001
 
 
-class Job(ConfiguredJob[P], Generic[P, H]):
+class Job(ConfiguredJob[P, H]):
     """A job: a function whose calls are stored, and run by a worker. Created by `@app.job` or `app.declare(…)`.
 
     It can't be called. Enqueue it, or call its `handler` in a unit test. It has the function's `__name__`, `__doc__`
@@ -559,6 +607,10 @@ class Job(ConfiguredJob[P], Generic[P, H]):
             return ended(call(handler, arguments, context), context)
 
         return run_async if self.is_async else run
+
+    def _open_steps(self, running: Any) -> AttemptSteps:
+        """Return the steps of an attempt, which is a `RunningJob`."""
+        return self._app().steps._open(self, running)  # noqa: SLF001
 
     # --- payloads -----------------------------------------------------------------------------------------
 

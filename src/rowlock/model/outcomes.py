@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import cast
+from typing import TypeAlias, cast
 
 from rowlock.errors import OutcomeError
 from rowlock.model.attachments import Attachment
@@ -119,6 +119,9 @@ class Dead(Outcome):
             raise OutcomeError(f"Dead: reason is of type {type(reason).__name__}, not a str; give the reason")
         self.reason = clean_summary(reason)
         super().__init__(self.reason)
+
+
+AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
 
 def _delay(value: Duration, what: str) -> timedelta:

@@ -26,6 +26,8 @@ class ProblemKind(StrEnum):
     """Jobs still run after their timeout. Their next attempts wait until they have ended."""
     HELD_LOCK = "held_lock"
     """A job has held its lock for a long time, and others wait for it."""
+    STUCK_WAIT = "stuck_wait"
+    """Jobs wait for children, and that wait can't end by itself."""
     FAILURE_RATE = "failure_rate"
     """A large share of the recent attempts failed."""
     RETRYING = "retrying"

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
-from rowlock.errors import HandlerKilled, OutcomeError, ResultError
+from rowlock.errors import HandlerKilled, OutcomeError, ResultError, StepError, StepFailed
 from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
@@ -230,7 +230,7 @@ def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] |
 
     Classes are compared by name, because not every exception can be sent from a handler process to the worker.
     """
-    if issubclass(type(error), ResultError):  # a retry would only repeat the work
+    if issubclass(type(error), ResultError | StepError | StepFailed):  # a retry would only repeat the work
         return False
     if retry_on is None or issubclass(type(error), Outcome | HandlerKilled):
         return True

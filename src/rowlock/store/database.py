@@ -54,6 +54,8 @@ class Database(SqlContext):
     """
 
     wrong_database_advice = "pass a connection to that database"
+    has_async_transactions = True
+    """Whether an async handler's transaction includes the application's writes."""
 
     def __init__(
         self,
@@ -234,6 +236,10 @@ class Database(SqlContext):
     def ambient_connection(self) -> AbstractContextManager[Connection | None]:
         """Yield the connection of a web framework's open transaction, or None. Used when the caller passes none."""
         return nullcontext()
+
+    def in_framework_transaction(self) -> bool:
+        """Return whether application code has opened a web framework's transaction on this thread."""
+        return False
 
     def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T] | None:
         """Run `function` on the thread that has the caller's `ambient_connection`. Return None without a framework."""

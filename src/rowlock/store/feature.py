@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-from sqlalchemy import Select, Table
+from sqlalchemy import ColumnElement, Select, Table
 from sqlalchemy.engine import Connection
 
 from rowlock.model.attachments import Attachment
@@ -84,6 +85,20 @@ class StoreFeature:
     def after_expiry(self, conn: Connection, db: SqlContext, table: Table, ids: Sequence[Any]) -> None:
         """Clean up in the transaction that has deleted expired rows from one of `tables`."""
 
+    def keeps(self, table: Table, cutoff: datetime) -> Sequence[ColumnElement[bool]]:
+        """Return conditions for rows that retention must keep, although they are older than `cutoff`."""
+        return ()
+
+    def after_restart(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        """Delete what these jobs have done so far, in the transaction that replays them from their start."""
+
+    def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        """Update rows that refer to these jobs, in the transaction in which an operator has made them due."""
+
+    def wake_parents(self, conn: Connection, db: SqlContext, job_ids: Collection[int]) -> Collection[str]:
+        """Wake these jobs, in the transaction that ends the batches of their children. Return the queues to poll."""
+        return ()
+
     def job_set(self, id: int) -> JobSet:
         """Return the set of jobs with this id, such as a batch's members, for filtering `app.jobs`."""
         raise NotImplementedError
@@ -94,6 +109,10 @@ class StoreFeature:
 
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
         """Return a clause and facts for `app.jobs.explain`, if the feature has something to add."""
+        return None
+
+    def explain_wait(self, conn: Connection, job_id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:
+        """Return a clause and facts that say why a pending job isn't due, if this feature lets it wait."""
         return None
 
 

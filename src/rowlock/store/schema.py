@@ -128,8 +128,9 @@ batch = Table(
     Column("cancelled", BigInteger),
     Column("purged", BigInteger),
     Column("job_id", BigInteger),
+    Column("parent", BigInteger, info={"outlives_job": True}),
 )
-"""Batches of jobs. When all members have finished, `request` is enqueued as the callback `job`."""
+"""Batches of jobs. When all members have ended, `request` is enqueued as the callback `job`, or `parent` is woken."""
 
 batch_job = Table(
     "rowlock_batch_job",
@@ -140,6 +141,36 @@ batch_job = Table(
     Column("added_by", BigInteger),  # the job whose handler added this one
 )
 """Batch members. `outcome` keeps the final state of a job that was deleted before its batch finished."""
+
+step = Table(
+    "rowlock_step",
+    metadata,
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
+    Column("name", String(255), primary_key=True),
+    Column("number", Integer, nullable=False),
+    Column("kind", String(16), nullable=False),
+    Column("status", String(16), nullable=False),
+    Column("value", Text, nullable=False),
+    Column("signal_name", String(255)),
+    Column("batch", BigInteger),
+    Column("until", Instant),
+    Column("started_at", Instant, nullable=False),
+    Column("saved_at", Instant, nullable=False),
+)
+"""The checkpoints of jobs that have steps, and what they wait for."""
+
+signal = Table(
+    "rowlock_signal",
+    metadata,
+    Column("id", BigInteger, primary_key=True),
+    Column("job_id", BigInteger, nullable=False, info={"outlives_job": True}),
+    Column("name", String(255), nullable=False),
+    Column("status", String(16), nullable=False),  # new, seen by a worker, or taken by a wait
+    Column("dedupe", String(255)),
+    Column("value", Text, nullable=False),
+    Column("sent_at", Instant, nullable=False),
+)
+"""The values that were sent to jobs."""
 
 debounce = Table(
     "rowlock_debounce",
@@ -426,6 +457,10 @@ INDEXES = (
     Index(batch.name, "ended_at", "ended_at"),
     Index(batch.name, "open", "id", where="ended_at IS NULL"),
     Index(batch_job.name, "job_id", "job_id"),
+    Index(step.name, "waiting", "kind, job_id", where="status = 'waiting'", mysql="status, kind, job_id"),
+    Index(step.name, "batch", "batch", where="batch IS NOT NULL", mysql="batch"),
+    Index(signal.name, "job_id", "job_id, name, id"),
+    Index(signal.name, "new", "id", where="status = 'new'", mysql="status, id"),
     Index(debounce.name, "key_hash", "key_hash"),
     Index(debounce.name, "check_at", "check_at"),
     Index(debounce.name, "status", "status, job_id"),

@@ -20,6 +20,7 @@ from rowlock.features.queue_tables.consumer import TableConsumer
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules.changes import register
 from rowlock.features.schedules.operations import Schedules
+from rowlock.features.steps.inspection import StepInfo, of_job
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job import Job
@@ -299,6 +300,18 @@ class TestApp:
             KitValueError: `job` isn't a job of this application.
         """
         return finding.of_job(self._of(job), job)
+
+    def steps(self, id: int, *, database: str | None = None) -> dict[str, StepInfo]:
+        """Return a job's saved steps by name, oldest first, with their values as JSON.
+
+        Args:
+            id: The job's id, as in `Enqueued`.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            NotFound: There is no such job.
+        """
+        return {step.name: step for step in self._one(database).run(of_job, id, values=True).steps}
 
     def assert_enqueued(
         self,

@@ -14,6 +14,7 @@ from rowlock.model.batches import HEADER, Batch
 from rowlock.model.context import Context, StopReason
 from rowlock.model.job import Job
 from rowlock.store.sessions.protocols import NO_CAP
+from rowlock.testing.plain_steps import PlainSteps
 from rowlock.testing.transactions import Given, GivenTransaction
 from rowlock.worker import fault_points
 from rowlock.worker.feature import Feature
@@ -38,6 +39,8 @@ def context(
     schema: str | None = None,
 ) -> Context:
     """Create a `Context`, to call the `handler` of a job or a subscription in a unit test.
+
+    Its steps are plain calls, and its sleeps end at once.
 
     Args:
         job: The job, the subscription, or a plain name. It gives the defaults.
@@ -86,6 +89,7 @@ def context(
         database="default" if batch is None else batch.database,
         schema=schema,
     )
+    made._allow_steps(lambda _: PlainSteps())  # noqa: SLF001 - normally the worker's job
     if connection is not None:
         made._join(GivenTransaction(connection))  # noqa: SLF001 - normally the worker's job
     if stopping or stop_reason is not None:

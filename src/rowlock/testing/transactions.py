@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator
+from contextlib import AbstractContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from sqlalchemy.engine import Connection
@@ -16,10 +16,8 @@ from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sessions.handler_transaction import INITIAL_STATE, HandlerTransaction
 
 if TYPE_CHECKING:
-    from rowlock.model.settlement import Settlement
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import PooledSource
-    from rowlock.store.types import SettleResult
 
 Given: TypeAlias = Connection | Session | AsyncConnection | AsyncSession
 
@@ -27,7 +25,7 @@ Given: TypeAlias = Connection | Session | AsyncConnection | AsyncSession
 class CaseTransaction(HandlerTransaction):
     """A savepoint on the test's connection. Other statements of the test share that connection."""
 
-    def __init__(self, db: Database, source: PooledSource, conn: Connection) -> None:
+    def __init__(self, db: Database, source: PooledSource | None, conn: Connection) -> None:
         super().__init__(db, source, conn)
         self._savepoint = conn.begin_nested()
 
@@ -36,9 +34,8 @@ class CaseTransaction(HandlerTransaction):
         """Always False, because the whole test uses one connection."""
         return False
 
-    def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        with qualifying(self.sync, self.db):
-            return super()._settle(settlements)
+    def _own_statements(self) -> AbstractContextManager[None]:
+        return qualifying(self.sync, self.db)
 
     def commit(self) -> None:
         """End the savepoint. The test's transaction goes on."""
@@ -65,11 +62,11 @@ class CaseHandlers(Handlers):
         super().__init__(db, 1)
         self._conn = conn
 
-    def _made(self, source: PooledSource) -> HandlerTransaction:
+    def _made(self, source: PooledSource | None) -> HandlerTransaction:
         return CaseTransaction(self.db, source, self._conn)
 
     @asynccontextmanager
-    async def aopen(self, source: PooledSource, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
+    async def aopen(self, source: PooledSource | None, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
         """Raise `KitError`: a sync connection has no transaction for an async handler."""
         raise KitError(
             f"database {self.db.name!r} of this case is one sync connection, and the transaction of an async handler "

@@ -121,7 +121,7 @@ class DatabaseWorker:
         table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues
         settler = Settler(db, health("settler"), table)
         settler.on_written(self._on_written)
-        hooks = JobHooks(self._attachments, on_limit_freed=self._freed)
+        hooks = JobHooks(self._attachments, on_limit_freed=self._freed, handlers=self._handling.handlers)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
             writer = None

@@ -18,6 +18,7 @@ from rowlock.store.types import Claimed
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
+    from rowlock.store.sessions.handler_pool import Handlers
 
 PACE_S = 0.95
 """The minimum interval between writes.
@@ -70,3 +71,5 @@ class JobHooks:
     """Callbacks to run on the event loop after each committed settlement. They must be fast and must not raise."""
     on_limit_freed: Callable[[], None] = lambda: None
     """Called when a job with a lock or a limit is settled."""
+    handlers: Handlers | None = None
+    """The connections for the transactions of steps."""

@@ -27,12 +27,14 @@ from rowlock.model.settlement import (
     decide,
     is_retried,
 )
+from rowlock.model.steps import AttemptSteps
 from rowlock.store.admin.runnable import Known
 from rowlock.store.database import Database
 from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
+from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.lease_length import LEASE_MARGIN, given_lease, lease_of, must_cover_timeout
 from rowlock.worker.monitoring.error_log import log
@@ -73,6 +75,10 @@ class JobHandler(HandlerSpec):
     def arguments_of(self, input: Any) -> Mapping[str, Any]:
         """Return the decoded arguments by name."""
         return input or {}  # None if the payload couldn't be decoded
+
+    def open_steps(self, running: RunningJob) -> AttemptSteps:
+        """Return the steps of an attempt."""
+        return self.job._open_steps(running)
 
     def for_version(self, fingerprint: str) -> JobHandler:
         """Return a copy that decodes payloads with this fingerprint."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -14,7 +15,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import EnqueueValueError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
-from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback
+from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback, Parent
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob
 from rowlock.model.limits import fill
@@ -80,12 +81,19 @@ def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:
     return batches.end_ready(conn, db, after, ROW_FORMAT)
 
 
+def end_batches_of(conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> EndedPage:
+    """End those batches of these jobs whose jobs have all ended, and enqueue their callbacks."""
+    return batches.end_ready_of(conn, db, job_ids, ROW_FORMAT)
+
+
 def end_empty(conn: Connection, db: SqlContext, id: int) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
     return batches.end_empty(conn, db, id, ROW_FORMAT)
 
 
-def _decode(row: Any) -> EnqueueCallback:
+def _decode(row: Any) -> EnqueueCallback | Parent:
+    if row.parent is not None:
+        return Parent(row.parent)
     callback = msgspec.json.decode(row.request, type=_Callback)
     check_stored(callback, _request(callback, BatchEnded(row.id, 0, 0, 0, 0)))
     return partial(_enqueue, callback)

@@ -81,7 +81,7 @@ class BatchesFeature(Feature):
         def settled(record: Claimed) -> None:
             # A substring test is cheaper than parsing the headers. A false match only costs a poll.
             if record.headers is not None and HEADER in str(record.headers):
-                finalizer.poll_soon()
+                finalizer.check_soon(record.id)
 
         context.hooks.after_settlement.append(settled)
         return [finalizer]

@@ -22,6 +22,7 @@ from rowlock.model.batches import Batch
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store import schema
+from rowlock.store.admin.records import MAX_ID
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 
 PAGE = 100
 """The maximum number of batches that one poll ends."""
+SCAN = 1_000
+"""The maximum number of open batches that one poll reads."""
 CHUNK = 1_000
 """The maximum number of rows in one INSERT."""
 LIST_COUNTED = 5_000
@@ -51,8 +54,14 @@ class EnqueuedCallback(NamedTuple):
     enqueued: Enqueued
 
 
+class Parent(NamedTuple):
+    """The job whose children a batch has. It is woken instead of a callback."""
+
+    id: int
+
+
 EnqueueCallback = Callable[[Connection, "SqlContext", BatchEnded], EnqueuedCallback]
-BatchFormat = RowFormat[EnqueueCallback]
+BatchFormat = RowFormat[EnqueueCallback | Parent]
 
 
 class EndedPage(NamedTuple):
@@ -60,6 +69,10 @@ class EndedPage(NamedTuple):
 
     ended: list[EnqueuedCallback]
     next: int
+    is_full: bool = False
+    """Whether more batches may be ready."""
+    woken_queues: Collection[str] = ()
+    """The queues of the parents that were woken."""
 
 
 class _Count(NamedTuple):
@@ -75,7 +88,7 @@ class BatchStatus:
 
     id: int
     job: str
-    """The name of the callback, which is enqueued when all jobs have ended."""
+    """The name of the callback, which is enqueued when all jobs have ended. For children, their parent's name."""
     created_at: datetime
     ended_at: datetime | None
     """When the batch ended. None while the batch is open."""
@@ -91,7 +104,7 @@ class BatchStatus:
     waits_for: int | None
     """The id of an unfinished job of the batch, preferably a blocked job."""
     callback_id: int | None
-    """The id of the callback job. None while the batch is open."""
+    """The id of the callback job, or of the parent. None while the batch is open."""
 
 
 # --- creating a batch, and adding jobs ---------------------------------------------------------------------------
@@ -145,8 +158,13 @@ def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]
 
 _READY = f"""
 SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
- WHERE b.ended_at IS NULL AND b.id > :after AND (j.id IS NULL OR j.state {one_of(ENDED)})
+ WHERE b.ended_at IS NULL AND b.id > :after AND b.id <= :last AND (j.id IS NULL OR j.state {one_of(ENDED)})
  ORDER BY b.id LIMIT {PAGE}"""
+
+_READY_OF = f"""
+SELECT b.id FROM (SELECT DISTINCT batch FROM rowlock_batch_job WHERE job_id {{ids}}) m
+  JOIN rowlock_batch b ON b.id = m.batch LEFT JOIN rowlock_job j ON j.id = b.waits_for
+ WHERE b.ended_at IS NULL AND (j.id IS NULL OR j.state {one_of(ENDED)}) ORDER BY b.id"""
 
 _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, max(m.job_id) AS newest
@@ -162,27 +180,50 @@ def any_open(db: SqlContext) -> str:
 
 
 def end_ready(conn: Connection, db: SqlContext, after: int, row_format: BatchFormat) -> EndedPage:
-    """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
-    ids = [row.id for row in fetch(conn, text(_READY), {"after": after})]
-    ended: list[EnqueuedCallback] = []
-    for id in ids:
-        with db.transaction(conn):
-            then = _end(conn, db, id, row_format)
-        if then is not None:
-            ended.append(then)
-    return EndedPage(ended, ids[-1] if len(ids) == PAGE else 0)
+    """Read one page of the open batches above the id `after`, and end those whose jobs have all ended."""
+    table = f"rowlock_batch {db.dialect.force_index('rowlock_batch_ended_at')}"
+    bound = f"SELECT id FROM {table} WHERE ended_at IS NULL AND id > :after ORDER BY id LIMIT 1 OFFSET {SCAN - 1}"
+    last: int | None = conn.execute(text(bound), {"after": after}).scalar()
+    ids = [row.id for row in fetch(conn, text(_READY), {"after": after, "last": last or MAX_ID})]
+    page, _ = _end_together(conn, db, ids, row_format)
+    return page._replace(next=ids[-1], is_full=True) if len(ids) == PAGE else page._replace(next=last or 0)
+
+
+def end_ready_of(conn: Connection, db: SqlContext, job_ids: Sequence[int], row_format: BatchFormat) -> EndedPage:
+    """End those batches of these jobs whose jobs have all ended. `is_full` asks for another call with these jobs."""
+    ids = [row.id for row in fetch(conn, uncached(_READY_OF.format(ids=db.dialect.in_ids(job_ids))))]
+    page, count = _end_together(conn, db, ids, row_format)
+    # A batch that is still open may wait for a job that has ended meanwhile, and whose worker found the batch locked.
+    return page._replace(is_full=count < len(ids))
+
+
+def _end_together(
+    conn: Connection, db: SqlContext, ids: Sequence[int], row_format: BatchFormat
+) -> tuple[EndedPage, int]:
+    """End batches in one transaction: enqueue their callbacks, and wake their parents. Also return how many ended."""
+    if not ids:
+        return EndedPage([], 0), 0
+    queues: set[str] = set()
+    with db.transaction(conn):
+        ended = [then for id in ids if (then := _end(conn, db, id, row_format)) is not None]
+        if parents := {each.id for each in ended if isinstance(each, Parent)}:
+            queues.update(*(feature.wake_parents(conn, db, parents) for feature in db.features))
+    return EndedPage([each for each in ended if not isinstance(each, Parent)], 0, woken_queues=queues), len(ended)
 
 
 def end_empty(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
-    return _end(conn, db, id, row_format) if there is None else None
+    then = _end(conn, db, id, row_format) if there is None else None
+    assert not isinstance(then, Parent)
+    return then
 
 
-def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | None:
+def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | Parent | None:
     """End a batch, or store which job it waits for. Skip a batch that is locked, unreadable or has ended."""
     c = schema.batch.c
-    wanted = select(c.id, c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
+    wanted = select(c.id, c.request, c.parent)
+    wanted = wanted.where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
     if not (found := row_format.read(db, fetch(conn, wanted))):
         return None
     [(_, enqueue)] = found
@@ -203,14 +244,14 @@ def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> 
     if _adopt_children(conn, id):
         return _end(conn, db, id, row_format)
     ended = BatchEnded(id, *(counts[state].number if state in counts else 0 for state in (*ENDED, PURGED)))
-    then = enqueue(conn, db, ended)
+    then = enqueue if isinstance(enqueue, Parent) else enqueue(conn, db, ended)
     conn.execute(
         schema.batch.update()
         .where(c.id == id)
         .values(
             ended_at=database_now(conn, db),
             waits_for=None,
-            job_id=then.enqueued.id,
+            job_id=then.id if isinstance(then, Parent) else then.enqueued.id,
             succeeded=ended.succeeded,
             dead=ended.dead,
             cancelled=ended.cancelled,

@@ -7,11 +7,11 @@ from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, ResultError
-from rowlock.features.results.return_type import read_result_type
 from rowlock.model.attachments import Attachment
 from rowlock.model.durations import MAX_DELAY, whole_ms
 from rowlock.model.outcomes import AckWith
 from rowlock.model.payload.codec import WireType, wire_type
+from rowlock.model.return_type import read_result_type
 from rowlock.model.settlement import is_outcome
 from rowlock.model.validation import check_span
 

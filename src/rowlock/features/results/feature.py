@@ -10,8 +10,8 @@ from typing_extensions import override
 
 from rowlock.features.results import sql
 from rowlock.features.results.poller import ResultPoller
-from rowlock.features.results.return_type import returns_value
 from rowlock.model.job import Job
+from rowlock.model.return_type import returns_value
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry

@@ -96,6 +96,10 @@ def remove(
         if not held:
             return 0
         due = _due(db, subject, branch, database_now(conn, db))
+        if subject.table is schema.job:  # a job that was replayed after it was found must keep its steps
+            held = [tuple(row) for row in conn.execute(sa.select(*subject.keys).where(*subject.these(db, held, due)))]
+            if not held:
+                return 0
         ids = [key[0] for key in held]
         if subject.table is schema.job:
             for feature in db.features:

@@ -66,11 +66,13 @@ class SweptTable:
         return [self.in_keys(db, keys), *without_index]
 
     def old(self, db: SqlContext, now: datetime) -> list[ColumnElement[bool]]:
-        """Return the conditions for rows that are old enough."""
+        """Return the conditions for rows that are old enough, and that no feature still needs."""
         assert self.window is not None
         assert self.time is not None
         time_columns = db.dialect.time_columns
-        conditions = time_columns.old(self.time, _cutoff(now, self.window))
+        cutoff = _cutoff(now, self.window)
+        conditions = time_columns.old(self.time, cutoff)
+        conditions += [~kept for feature in db.features for kept in feature.keeps(self.table, cutoff)]
         if self.ended is not None:
             column, span = self.ended
             conditions.append(column <= time_columns.moment(column, _cutoff(now, span)))

@@ -37,6 +37,8 @@ class Action(StrEnum):
     CANCEL = "cancel"
     RUN_NOW = "run_now"
     RERUN = "rerun"
+    SIGNAL = "signal"
+    """Send a signal to a job."""
     PAUSE = "pause"
     RESUME = "resume"
     ACCEPT = "accept"

@@ -40,6 +40,8 @@ class Reason(StrEnum):
     """Why a job isn't running, or how it ended."""
 
     NOT_DUE = "not_due"
+    IN_STEP = "in_step"
+    """The job sleeps, or waits for a signal or its children."""
     PAUSED = "paused"
     """The job is due, but its queue is paused."""
     WAITING = "waiting"
@@ -148,6 +150,10 @@ def _pending(
     here, has_worker = version in versions, announced is not None and now - announced <= HEARTBEAT_TIMEOUT
     unknown = [] if here else _unknown(record, versions, announced and now - announced, unknown_ms)
     if record.run_at > now:
+        # After a failed attempt, the job waits for its retry instead.
+        waits = () if record.attempt else (each.explain_wait(conn, record.id, now) for each in db.features)
+        if wait := next(filter(None, waits), None):
+            return _Answer(Reason.IN_STEP, [wait[0], *unknown], dict(wait[1]))
         summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"
         clauses = [summary, *_after_failure(db, record), *unknown]
         return _Answer(Reason.NOT_DUE, clauses, {"until": record.run_at, **_failure(record)})

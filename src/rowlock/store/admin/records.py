@@ -106,6 +106,8 @@ class Filter:
     worker: str | None = None
     batch: int | None = None
     search: TextSearch | None = None
+    waiting: bool | None = None
+    """True matches only the pending jobs that wait in a step."""
 
     def job_set(self, db: SqlContext) -> JobSet | None:
         """Return the part of this filter that reads a feature's table, if it has one."""
@@ -225,6 +227,9 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
         wanted.append(in_phase(filter.phase, database_now(conn, db)))
     if (jobs := filter.job_set(db)) is not None:
         wanted += _in_set(conn, jobs)
+    if filter.waiting:
+        steps = select(schema.step.c.job_id).where(schema.step.c.status == literal_column("'waiting'"))
+        wanted += [literal_column(db.dialect.is_still(State.PENDING)), column("id", BigInteger).in_(steps)]
     if filter.search is not None:
         wanted.append(filter.search.condition(db))
     return wanted

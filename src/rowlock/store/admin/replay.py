@@ -64,14 +64,19 @@ class Replay(RunAgain):
     done: ClassVar[str] = "replayed"
     states = (*DEAD_LETTERS, State.CANCELLED)
 
-    def __init__(self, db: Database, versions: KnownVersions, *, cancelled: bool = True) -> None:
+    def __init__(self, db: Database, versions: KnownVersions, *, cancelled: bool = True, restart: bool = False) -> None:
         super().__init__(db, versions)
+        self._restart = restart
         if not cancelled:
             self.states = DEAD_LETTERS
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, f"{_RESET_ATTEMPTS}, {_FORGET_CANCEL}", held, dry_run=dry_run).run(conn, rows)
+        made = Requeue(self.db, f"{_RESET_ATTEMPTS}, {_FORGET_CANCEL}", held, dry_run=dry_run).run(conn, rows)
+        if self._restart and made.ids and not dry_run:
+            for feature in self.db.features:
+                feature.after_restart(conn, self.db, made.ids)
+        return made
 
 
 class Purge(Change):

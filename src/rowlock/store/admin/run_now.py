@@ -49,4 +49,6 @@ class RunNow(Change):
         if ids and not dry_run:
             statement = dialect.update_jobs(f"run_at = :now, {UNPARK}", ids, State.PENDING)
             conn.execute(uncached(statement), {"now": dialect.to_db(self._now)})
+            for feature in self.db.features:
+                feature.after_run_now(conn, self.db, ids)
         return Requeued(ids, {}, {})

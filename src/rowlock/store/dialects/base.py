@@ -236,6 +236,30 @@ class Dialect(ABC):
     ) -> set[int]:
         """Run the update, and return the ids that it changed. Locked rows are skipped unless `wait` is set."""
 
+    def fenced_upsert(
+        self,
+        conn: Connection,
+        db: DialectContext,
+        update: FencedUpdate,
+        table: str,
+        key: Sequence[str],
+        row: Mapping[str, Any],
+    ) -> bool:
+        """Update one job and upsert a row, atomically. Wait for the job's lock. Return False if its claim is lost."""
+        with db.transaction(conn):
+            if not self.fenced_update(conn, db, update, wait=True):
+                return False
+            columns, values, or_update = self._upsert_parts(key, row)
+            statement = text(f"INSERT INTO {table} ({columns}) VALUES ({values}) {or_update}")
+            conn.execute(statement, {f"new_{name}": value for name, value in row.items()})
+            return True
+
+    def _upsert_parts(self, key: Sequence[str], row: Mapping[str, Any]) -> tuple[str, str, str]:
+        """Return the columns of a row, their parameters `new_…`, and the upsert clause."""
+        changed = (self.quoted(name) for name in row if name not in key)
+        values = ", ".join(f":new_{name}" for name in row)
+        return ", ".join(map(self.quoted, row)), values, self.or_update(", ".join(key), *changed)
+
     def force_index(self, name: str) -> str:
         """Return the hint to read a table by this index, if the planner needs one."""
         return ""

@@ -70,6 +70,21 @@ def enqueue(
     return {job: each.results() for job, each in insertions.items()}
 
 
+def write_in_transaction(conn: Connection, db: Database, requests: Requests) -> dict[Job[Any, Any], list[Enqueued]]:
+    """Insert jobs in an open transaction on Rowlock's own connection. Their payload schemas must be saved."""
+    extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
+    for writes in extra:
+        writes.before_insert(conn)
+    results: dict[Job[Any, Any], list[Enqueued]] = {}
+    for job, insertion in _insertions(db, requests).items():
+        insertion.write_alone(conn)
+        results[job] = insertion.results()
+    jobs = [pair for job, of_job in results.items() for pair in zip(requests[job], of_job, strict=True)]
+    for writes in extra:
+        writes.after_insert(conn, jobs)
+    return results
+
+
 def _check_expiry(db: Database, requests: Requests) -> None:
     now = db.clock.host_now()
     for job, of_job in requests.items():

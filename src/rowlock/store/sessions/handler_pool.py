@@ -34,12 +34,15 @@ class Handlers:
         """Return a view of this pool for another schema of its database."""
         return _SharedHandlers(db, self)
 
-    def open(self, source: PooledSource) -> AbstractContextManager[HandlerTransaction]:
-        """Begin a transaction for a sync handler, on the handler's thread. Roll it back unless it was committed."""
+    def open(self, source: PooledSource | None) -> AbstractContextManager[HandlerTransaction]:
+        """Begin a transaction for a sync handler, on the handler's thread. Roll it back unless it was committed.
+
+        `source` writes the settlement. It is None for the transaction of a step, which settles nothing.
+        """
         return self.db.framework_transaction(source) or self._open_pooled(source)
 
     @contextmanager
-    def _open_pooled(self, source: PooledSource) -> Generator[HandlerTransaction]:
+    def _open_pooled(self, source: PooledSource | None) -> Generator[HandlerTransaction]:
         with translated(self.db):
             transaction = self._made(source)
         try:
@@ -50,11 +53,11 @@ class Handlers:
             transaction.abandon()
             transaction.close()
 
-    def _made(self, source: PooledSource) -> HandlerTransaction:
+    def _made(self, source: PooledSource | None) -> HandlerTransaction:
         return HandlerTransaction(self.db, source, self.sync_engine().connect())
 
     @asynccontextmanager
-    async def aopen(self, source: PooledSource, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
+    async def aopen(self, source: PooledSource | None, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
         """Begin a transaction for an async handler. Close its connection if the handler was cancelled.
 
         A cancelled handler may leave a query in flight. Raises `TimeoutError` if beginning takes over `timeout_s`.

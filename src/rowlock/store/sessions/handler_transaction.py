@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import TracebackType
-from typing import Any, NoReturn
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
@@ -27,6 +27,9 @@ from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.sockets import shut
 from rowlock.store.types import JOINED, WHOLE, SettleResult
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 _OWNER = "rowlock_handler"
 """The entry in an ORM session's `info` for its `HandlerTransaction`."""
 INITIAL_STATE = "rowlock_initial_state"
@@ -36,13 +39,13 @@ INITIAL_STATE = "rowlock_initial_state"
 class HandlerTransaction:
     """The transaction behind `ctx.connection` and `ctx.session()`.
 
-    Call `begin` first, and then `finish`, `settle` and `commit`, or `abandon`.
+    Call `begin` first, and then `finish`, `settle` or `run`, and `commit`, or `abandon`.
     """
 
     def __init__(
         self,
         db: SqlContext,
-        source: RecordSource,
+        source: RecordSource | None,
         sync: Connection,
         aconnection: AsyncConnection | None = None,
     ) -> None:
@@ -213,7 +216,26 @@ class HandlerTransaction:
             self.sync.info.pop(JOINED, None)
 
     def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        return self._source.settle(self.sync, self.db, settlements)
+        assert self._source is not None
+        with self._own_statements():
+            return self._source.settle(self.sync, self.db, settlements)
+
+    def run(
+        self, function: Callable[Concatenate[Connection, SqlContext, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Run a store function after `finish`, without committing."""
+        set_verbatim(self.sync, self.db, verbatim=False)
+        self.sync.info[JOINED] = WHOLE
+        try:
+            with self._own_statements():
+                return function(self.sync, self.db, *args, **kwargs)
+        finally:
+            if not self.sync.invalidated:
+                self.sync.info.pop(JOINED, None)
+
+    def _own_statements(self) -> AbstractContextManager[None]:
+        """Return a block for Rowlock's statements. A connection that isn't from Rowlock's engines needs one."""
+        return nullcontext()
 
     def commit(self) -> None:
         """Commit the handler's work together with the settlement."""

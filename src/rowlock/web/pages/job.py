@@ -10,9 +10,11 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_by
 from rowlock.features.batches import sql as batch_store
+from rowlock.features.steps.inspection import of_job
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import audit
+from rowlock.store.admin.explain import Reason
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
@@ -33,6 +35,10 @@ class TimelineEntry:
     took: timedelta | None
     worker: str | None
     failed: FailedAttempt | None = None
+
+
+SHOWN_STEPS = 200
+"""The number of a job's latest steps that its page lists."""
 
 
 def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[TimelineEntry]:
@@ -64,14 +70,17 @@ def job(page: PageContext) -> Response:
         stored["Arguments"] = readable(records.payload(id, database=page.database))
         if (result := records.result(id, database=page.database)) is not None:
             stored["Result"] = readable(result)
+    saved = page.db.run(of_job, id, values=bool(stored))
     phase = phase_of(record, page.db.run(database_now))
     return page.render(
         "job.html",
         record=record,
-        phase=phase,
+        phase="waiting" if why.reason is Reason.IN_STEP else phase,
         summary=summary,
         details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
+        saved=saved,
+        timeline=saved.steps[-SHOWN_STEPS:],
         stored=stored,
         limit=from_ms(record.timeout_ms),
         headers=headers(record),

@@ -50,7 +50,7 @@ def _address(page: PageContext, problem: Problem) -> str:
             return page.url("/workers")
         case ProblemKind.UNSERVED_QUEUE | ProblemKind.BACKLOG if problem.table is None:
             return page.url("/jobs", state="due", queue=problem.queue)
-        case ProblemKind.UNKNOWN_JOB | ProblemKind.OVERRUN | ProblemKind.HELD_LOCK:
+        case ProblemKind.UNKNOWN_JOB | ProblemKind.OVERRUN | ProblemKind.HELD_LOCK | ProblemKind.STUCK_WAIT:
             return page.url(f"/jobs/{problem.job_id}")
         case ProblemKind.FAILURE_RATE | ProblemKind.RETRYING | ProblemKind.BLOCKED | ProblemKind.DEAD:
             return page.url("/failures")

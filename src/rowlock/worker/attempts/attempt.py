@@ -26,11 +26,13 @@ from rowlock.model.settlement import (
     is_outcome,
     not_an_outcome,
 )
+from rowlock.model.steps import AttemptSteps, acall_handler, call_handler
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import middleware, reports
 from rowlock.worker.attempts.deadline import Deadline
 from rowlock.worker.attempts.handler import decode
+from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked
@@ -86,6 +88,8 @@ class Attempt:
     """Whether a cancel request has arrived. That can happen in any state."""
     overran = False
     """Whether the handler outlived its grace period. The timeout is then already reported."""
+    steps: AttemptSteps | None = None
+    """None until the handler takes its first step."""
 
     # The following attributes are for transactional handlers. See `transactional.py`.
     transaction: HandlerTransaction | None = None
@@ -174,9 +178,9 @@ class Attempt:
                     if remote is not None:  # the middleware runs in the handler process
                         value = await remote(self)
                     elif resources.middleware:
-                        value = await middleware.acall(self._handle, resources.middleware, self.context())
+                        value = await middleware.acall(self._ahandle, resources.middleware, self.context())
                     else:
-                        value = await self._handle()
+                        value = await self._ahandle()
                 except BaseException as raised:  # noqa: BLE001 - no exception may reach the event loop
                     # An error from a handler process has its own traceback. Drop the local traceback, which shows no
                     # user code.
@@ -207,7 +211,10 @@ class Attempt:
         error = None
 
     def _handle(self) -> Any:
-        return self.spec.handler(*self._arguments)
+        return call_handler(self, self.spec.handler, *self._arguments)
+
+    def _ahandle(self) -> Awaitable[Any]:
+        return acall_handler(self, self.spec.handler, *self._arguments)
 
     def _begin(self) -> bool:
         """Start the handler's timeout. Return False if the handler must not run."""
@@ -413,10 +420,28 @@ class Attempt:
             self.transition(Trigger.CLOSE)
             self.request_stop(StopReason.LOST)
 
+    # --- for steps ------------------------------------------------------------------------------------------
+
+    def _open_steps(self, context: Context) -> AttemptSteps:
+        with _state_lock:  # a handler can take its first steps on several threads
+            if self.steps is None:
+                handlers: Any = self.owner.hooks.handlers  # None only for queue tables, which refuse steps
+                running = RunningJob(self.owner.db, self.record, context, handlers, self.join, self.on_checkpoint)
+                self.steps = self.spec.open_steps(running)
+            return self.steps
+
+    def on_checkpoint(self) -> None:
+        """Count attempts and the timeout from now, because a step was saved. Thread-safe."""
+        self.record = self.record._replace(attempt=1)
+        if self.state is AttemptState.OPEN and self.deadline.left_s > 0:  # a late step doesn't undo the timeout
+            self.deadline.extend()
+            if (context := self._context) is not None:
+                context._restart(self.owner.db.clock.host_now() + timedelta(seconds=self.deadline.timeout_s))  # noqa: SLF001
+
     # --- for a transactional handler ------------------------------------------------------------------------
 
-    def join(self, transaction: HandlerTransaction) -> None:
-        """Give the handler its transaction, before it starts."""
+    def join(self, transaction: HandlerTransaction | None) -> None:
+        """Give the handler its transaction: before it starts, or for one step. None ends that."""
         self.transaction = transaction
         if self._context is not None:
             self._context._join(transaction)  # noqa: SLF001
@@ -503,6 +528,7 @@ class Attempt:
             buffer = self.owner.hooks.attachments
             on_attach = None if buffer is None else partial(buffer.add, self.id, self.token)
             self._context._connect(on_attach, self.is_held)  # noqa: SLF001
+            self._context._allow_steps(self._open_steps)  # noqa: SLF001
             if self.transaction is not None:
                 self.join(self.transaction)
             if self.stop is not None or self.owner.resources.draining:

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
-from rowlock.errors import CorruptPayload
+from rowlock.errors import CorruptPayload, StepError
 from rowlock.model.payload.versions import SchemaMismatch
 from rowlock.model.settlement import Blocked, ErrorCategory, Raised
 
 if TYPE_CHECKING:
     from rowlock.model.settlement import End, Settlement
+    from rowlock.model.steps import AttemptSteps
     from rowlock.store.database import Database
     from rowlock.store.types import Claimed
+    from rowlock.worker.attempts.running_job import RunningJob
 
 
 class Refused(Exception):  # noqa: N818 - control flow, not an error
@@ -58,6 +60,10 @@ class HandlerSpec:
     def has_plain_success(self) -> bool:
         """Whether the settlement of a handler that returned nothing can skip the registry's `decide`."""
         return True
+
+    def open_steps(self, running: RunningJob) -> AttemptSteps:
+        """Return the steps of an attempt. Only jobs have any."""
+        raise StepError(f"{self.name!r} handles rows of a queue table, which can't take steps; enqueue a job for them")
 
     def arguments_of(self, input: Any) -> Mapping[str, Any]:
         """Return `ctx.arguments` for a decoded input. Only jobs have arguments."""

@@ -18,9 +18,9 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from functools import cache, partial
 from logging.handlers import QueueHandler
-from types import SimpleNamespace
 from typing import Any, cast
 
 from rowlock.errors import SafeError, SoftTimeout
@@ -30,14 +30,19 @@ from rowlock.model.error_text import class_paths, full_summary, location
 from rowlock.model.group_registry import registered_groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
+from rowlock.model.steps import AttemptSteps, call_handler
+from rowlock.store.sessions import handler_pool
+from rowlock.store.sessions.handler_transaction import HandlerTransaction
+from rowlock.store.types import Claimed
 from rowlock.worker import this_process
 from rowlock.worker.app_reference import AppReference
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, middleware
+from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
 from rowlock.worker.handler_processes.interrupt import interrupt_after
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Checkpointed, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.this_process import memory_mb
 
 GUARD_S = 2.0
@@ -105,14 +110,13 @@ class Handlers:
         context = self._context
         assert context is not None
         context._connect(lambda attachment: self._forward(context, attachment))  # noqa: SLF001
-        record = SimpleNamespace(job=call.record_job, id=context.id)
-        here: Any = SimpleNamespace(
-            record=record, database=context.database, transaction=None, ended=None, context=lambda: context
-        )
+        record = call.record
+        here = _ProcessAttempt(app, job, record, context, lambda: self._forward(context, Checkpointed()))
         current.set(here)
-        job._knows(call.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
-        value = job._decode(call.fingerprint, call.payload)
-        run = partial(context._run, job._caller(app.settings.job.payload_max), value)  # noqa: SLF001
+        job._knows(record.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
+        value = job._decode(record.fingerprint, record.payload)
+        handler = partial(call_handler, here, job._caller(app.settings.job.payload_max))
+        run = partial(context._run, handler, value)  # noqa: SLF001
         context._set_arguments(value)  # noqa: SLF001
         seconds = job.soft_timeout.total_seconds() if job.soft_timeout else 0.0
         with interrupt_after(seconds, lambda: SoftTimeout(f"the handler exceeded its soft timeout of {seconds:g} s")):
@@ -120,9 +124,9 @@ class Handlers:
         if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 
-    def _forward(self, context: Context, attachment: Attachment) -> None:
+    def _forward(self, context: Context, message: Attachment | Checkpointed) -> None:
         if context is self._context:  # ignore threads left over from an earlier handler
-            self._send(attachment)
+            self._send(message)
 
     def _listen(self) -> None:
         with suppress(Exception):
@@ -146,6 +150,53 @@ class Handlers:
         pickled = pickle.dumps(message)
         with suppress(OSError), self._sending:  # without a worker, this process is about to end
             self._worker.sendall(pickled)
+
+
+class _ProcessAttempt:
+    """The part of an attempt that its handler uses in this process. Steps write their own checkpoints from here."""
+
+    ended = None
+    transaction: HandlerTransaction | None = None
+    steps: AttemptSteps | None = None
+
+    def __init__(
+        self, app: AppView, job: Job[Any, Any], record: Claimed, context: Context, on_checkpoint: Callable[[], None]
+    ) -> None:
+        self.record = record
+        self.database = context.database
+        self._app = app
+        self._job = job
+        self._context = context
+        self._tell_worker = on_checkpoint
+        self._opening = threading.Lock()
+        context._allow_steps(self._open_steps)  # noqa: SLF001
+
+    def context(self) -> Context:
+        return self._context
+
+    def fail_from_task(self, error: BaseException) -> None:
+        """Do nothing, because a sync handler starts no tasks on the worker's loop."""
+
+    def _open_steps(self, context: Context) -> AttemptSteps:
+        with self._opening:
+            if self.steps is None:
+                db = self._app.databases[self.database]
+                handlers = db.per_process(_one_connection)
+                running = RunningJob(db, self.record, context, handlers, self._join, self._on_checkpoint)
+                self.steps = self._job._open_steps(running)
+            return self.steps
+
+    def _join(self, transaction: HandlerTransaction | None) -> None:
+        self.transaction = transaction
+        self._context._join(transaction)  # noqa: SLF001
+
+    def _on_checkpoint(self) -> None:
+        now = self._app.databases[self.database].clock.host_now()
+        self._context._restart(now + timedelta(milliseconds=self.record.timeout_ms))  # noqa: SLF001
+        self._tell_worker()
+
+
+_one_connection = partial(handler_pool.Handlers, size=1)
 
 
 class _ToWorker(QueueHandler):

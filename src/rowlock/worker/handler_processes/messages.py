@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rowlock.model.context import StopReason
+from rowlock.store.types import Claimed
 
 
 class Setup(NamedTuple):
@@ -22,12 +23,10 @@ class Call(NamedTuple):
     """Run the handler of a job for one record. The answer is an `Ended`."""
 
     job: str
-    record_job: str
-    """The stored job name, which may be an alias."""
-    fingerprint: str
+    record: Claimed
+    """The claim. Its job name is the stored one, which may be an alias."""
     schemas: dict[str, str]
-    """The stored schema of this fingerprint, if the worker has read it."""
-    payload: bytes | str
+    """The stored schema of the record's fingerprint, if the worker has read it."""
     context: Mapping[str, Any]
     middleware: list[str]
     """The names of the worker's middleware."""
@@ -45,6 +44,10 @@ class Ping(NamedTuple):
 
 class Flush(NamedTuple):
     """Run the `atexit` functions, because the process is about to be killed. The answer is an `Ended`."""
+
+
+class Checkpointed(NamedTuple):
+    """The handler has saved a step, so its timeout starts again."""
 
 
 class Logged(NamedTuple):

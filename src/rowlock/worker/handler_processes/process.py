@@ -22,7 +22,7 @@ from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_tree
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Checkpointed, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
@@ -90,9 +90,7 @@ class HandlerProcess:
         schema = attempt.owner.db.payload_schemas.get(signature)
         schemas = {} if schema is None else {signature: schema}
         with attempt.forwarding_stop(self._send_stop):
-            await self._request(
-                Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields, names), attempt
-            )
+            await self._request(Call(context.job, record, schemas, fields, names), attempt)
 
     async def flush(self) -> None:
         """Let an idle process run its `atexit` functions, which send buffered logs and error reports."""
@@ -156,6 +154,8 @@ class HandlerProcess:
                         return ended
                     case Attachment() as attachment if attempt is not None:
                         attempt.context()._attach(attachment)  # noqa: SLF001
+                    case Checkpointed() if attempt is not None:
+                        attempt.on_checkpoint()
                     case Logged(line):
                         logging.getLogger(line.name).handle(line)
                     case _:

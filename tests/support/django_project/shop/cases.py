@@ -52,6 +52,20 @@ class Tasks(TestCase):  # contract: G1
             with pytest.raises(TaskResultDoesNotExist):
                 tasks.echo.get_result(id)
 
+    def test_steps(self):  # contract: U13
+        result, other = tasks.fulfil.using(key="order").enqueue(), tasks.afulfil.enqueue()
+        drain()
+        with transaction.atomic():
+            tasks.fulfil.using(key="order").signal(tasks.approval, False)
+            transaction.set_rollback(True)
+        assert drain() == 0
+        tasks.fulfil.using(key="order").signal(tasks.approval, True)
+        tasks.afulfil.signal(tasks.approval, False, id=other.id)
+        assert (finished(result).return_value, finished(other).return_value) == ([1, None, True], ["child", False])
+        assert sorted(texts()) == ["booked", "child"]
+        wrong = finished(tasks.fulfil.enqueue(True), allow_failures=True)
+        assert "inside a transaction" in app.jobs.get(int(wrong.id)).error_summary
+
     def test_invalid_calls(self):
         for call in (tasks.write.enqueue, lambda: tasks.write.enqueue(object()), lambda: tasks.write.using(kye=1)):
             with pytest.raises(TypeError):

@@ -160,3 +160,30 @@ def with_legacy(user: Note, legacy):
 @task(accepts=[with_legacy], takes_context=True)
 def remind(context, user):
     return Retry(after=60) if context.attempt == 1 else user
+
+
+approval = rowlock.Signal[bool]("approval")
+
+
+@task(max_attempts=1)
+def fulfil(in_atomic=False):
+    ctx = rowlock.current_context()
+
+    def book(text):
+        Note.objects.create(text=text)
+        if text == "undone":
+            raise ConnectionError
+
+    if in_atomic:
+        with transaction.atomic():
+            ctx.step("wrong", int)
+    ctx.transaction("book", book, "booked")
+    with suppress(rowlock.errors.StepFailed):
+        ctx.transaction("broken", book, "undone")
+    return [*ctx.children("parts", [echo.prepare(1), echo.prepare()]), ctx.wait_signal("ok", approval, timeout="3d")]
+
+
+@task
+async def afulfil():
+    ctx = rowlock.current_context()
+    return [await ctx.achild("part", awrite.prepare("child")), await ctx.await_signal("ok", approval, timeout="3d")]

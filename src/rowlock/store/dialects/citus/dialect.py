@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
-from rowlock.store.dialects.base import fetch
+from rowlock.store.dialects.base import Dialect, fetch
 from rowlock.store.dialects.citus import queries as sql
 from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue, CitusTimeColumns
 from rowlock.store.dialects.claim_queries import parameters
@@ -79,6 +79,8 @@ class Citus(PostgreSQL):
             "locked_at": rows[0].now,
         }
         return self._claimed(self._run_claim(conn, db, source, sql.START, locked), source, leased_at)
+
+    fenced_upsert = Dialect.fenced_upsert  # the fence takes two statements here
 
     def fenced_update(
         self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False

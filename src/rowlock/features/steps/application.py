@@ -1,0 +1,31 @@
+"""The part of an application that steps use."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from rowlock.worker.application import AppView
+
+if TYPE_CHECKING:
+    from rowlock.connections import Binding
+    from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+    from rowlock.model.job import Call, Job
+    from rowlock.store.database import Database
+    from rowlock.worker.monitoring.events import Events
+
+
+class StepsApp(AppView, Protocol):
+    """The members of `App` with which children are enqueued and signals are sent."""
+
+    @property
+    def _binding(self) -> Binding: ...
+
+    @property
+    def _events(self) -> Events: ...
+
+    def _target(self, calls: Sequence[Call], connection: object, detached: bool) -> tuple[Database, object]: ...
+
+    def _enqueued(
+        self, db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], results: list[Enqueued]
+    ) -> None: ...

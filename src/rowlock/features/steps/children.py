@@ -1,0 +1,116 @@
+"""The statements for children. They are the members of a batch whose `parent` is their job."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import StepError
+from rowlock.features.steps import sql
+from rowlock.features.steps.rows import Checkpoint, Child, Children
+from rowlock.model.batched import batched
+from rowlock.model.batches import Batch
+from rowlock.model.context import headers_of
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
+from rowlock.model.job import Job
+from rowlock.model.settlement import State
+from rowlock.store import schema
+from rowlock.store.admin.bulk import BATCH
+from rowlock.store.admin.replay import Replay
+from rowlock.store.admin.requeue import ChosenJob
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.enqueue import write_in_transaction
+from rowlock.store.types import Claimed, as_str, uncached
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+
+Calls = Sequence[tuple[Job[Any, Any], EnqueueRequest]]
+
+
+class Started(NamedTuple):
+    """A saved `children` step, and the jobs that it has enqueued."""
+
+    step: Checkpoint
+    requests: Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
+    results: Mapping[Job[Any, Any], list[Enqueued]]
+
+
+class Member(NamedTuple):
+    """A child as it is now."""
+
+    state: State
+    category: str | None
+    error_class: str | None
+    result: str | None
+
+
+def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, calls: Calls) -> Started:
+    """Write a batch, its jobs and the parent's checkpoint together. Raises `LeaseLost` or `StepError`."""
+    with db.transaction(conn):
+        row = {"job": parent.job, "request": "", "parent": parent.id, "created_at": database_now(conn, db)}
+        key = conn.execute(schema.batch.insert().values(row)).inserted_primary_key
+        assert key is not None
+        batch = Batch(int(key[0]), db.name)
+        requests = _in_batch(calls, batch)
+        results = write_in_transaction(conn, db, requests)
+        numbers = {job: number for number, job in enumerate(requests)}
+        remaining = {job: iter(of_job) for job, of_job in results.items()}
+        children = [Child(next(remaining[job]).id, numbers[job]) for job, _ in calls]
+        if any(child.id == parent.id for child in children):
+            raise StepError(f"step {step.name!r}: a child has this job's key, so the job would wait for itself")
+        step = step._replace(value=Children([job.name for job in numbers], children, {}).encode(), batch=batch.id)
+        sql.save(conn, db, parent, step)  # last, because its lock delays the renewal of the lease
+    return Started(step, requests, results)
+
+
+def _in_batch(calls: Calls, batch: Batch) -> dict[Job[Any, Any], list[EnqueueRequest]]:
+    @cache
+    def with_batch(headers: str | None) -> str | None:
+        return headers_text(headers_of(headers), batch)
+
+    requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
+    for job, request in calls:
+        requests.setdefault(job, []).append(
+            msgspec.structs.replace(request, batch=batch, headers=with_batch(request.headers))
+        )
+    return requests
+
+
+_MEMBERS = text("""
+SELECT j.id, j.state, j.error_category, j.error_class, r.value
+  FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id LEFT JOIN rowlock_result r ON r.job_id = m.job_id
+ WHERE m.batch = :batch""")
+
+
+def members(conn: Connection, batch: int) -> dict[int, Member]:
+    """Return the jobs of a batch by id, except purged ones. Their results are read also after they have expired."""
+    return {
+        row.id: Member(State(row.state), row.error_category, as_str(row.error_class), row.value)
+        for row in fetch(conn, _MEMBERS, {"batch": batch})
+    }
+
+
+def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, replay: Replay | None) -> None:
+    """Open the batch of a step again, and save that the parent waits. With `replay`, replay its failed jobs."""
+    assert step.batch is not None
+    with db.transaction(conn):
+        conn.execute(schema.batch.update().where(schema.batch.c.id == step.batch).values(ended_at=None, waits_for=None))
+        if replay is not None:
+            _replay_failed(conn, db, step.batch, replay)
+        sql.save(conn, db, parent, step)
+
+
+def _replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) -> None:
+    member, dialect = schema.batch_job.c, db.dialect
+    ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
+    for part in batched(ids, BATCH):
+        failed = dialect.select_jobs(f"id, job, {dialect.quoted('key')}", part, State.DEAD, State.CANCELLED)
+        rows = fetch(conn, uncached(f"{failed} {dialect.skip_locked()}"))
+        replay.apply(conn, [ChosenJob(row.id, replay.names(row), row.key) for row in rows], {}, dry_run=False)

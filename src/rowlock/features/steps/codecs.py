@@ -1,0 +1,81 @@
+"""Find the types of steps' results and of signals' values."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache, partial
+from types import FunctionType
+from typing import Any, Union, cast, get_args, get_origin
+
+from rowlock.errors import ArgumentError, EncodeError
+from rowlock.model.payload.codec import WireType, wire_type
+from rowlock.model.signature import is_outcome_type, members_of, names_around, resolve_annotation
+from rowlock.model.steps import Signal
+from rowlock.model.validation import shown
+
+
+def result_codec(function: Callable[..., Any]) -> WireType[Any]:
+    """Return the codec for what a function returns: by its annotation, or for JSON. Raises `DeclarationError`."""
+    members = [each for each in members_of(_return_type(function)) if not is_outcome_type(each)]
+    if all(each is None or each is type(None) for each in members):
+        return json_codec()
+    return _codec(Union[tuple(members)], "the result")  # noqa: UP007 - the members are only known at run time
+
+
+def signal_codec(signal: Signal[Any]) -> WireType[Any]:
+    """Return the codec for the values of a signal. Raises `ArgumentError` or `DeclarationError`."""
+    if not isinstance(signal, Signal):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+        raise ArgumentError(f'the signal is {shown(signal)}; give a Signal, such as Signal[bool]("approval")')
+    value_type = _value_type(signal)
+    return json_codec() if value_type is type(None) else _codec(value_type, f"signal {signal.name!r}")
+
+
+def encode_signal(signal: Signal[Any], value: object, max_bytes: int) -> str:
+    """Return a signal's value as JSON. Raises `EncodeError`, and the errors of `signal_codec`."""
+    codec = signal_codec(signal)
+    if value is not None and _value_type(signal) is type(None):
+        raise EncodeError(f"signal {signal.name!r} has no value; give None")
+    try:
+        return codec.encode(value, max_bytes)
+    except EncodeError as error:
+        raise EncodeError(f"signal {signal.name!r}: {error}") from None
+
+
+def json_codec() -> WireType[Any]:
+    """Return the codec for any JSON value."""
+    return _codec(Any, "the result")
+
+
+def _value_type(signal: Signal[Any]) -> Any:
+    return next(iter(get_args(getattr(signal, "__orig_class__", None))), Any)
+
+
+def _return_type(function: Any) -> Any:
+    while isinstance(function, partial):
+        function = cast("Any", function).func
+    if isinstance(function, type):
+        return function
+    plain = inspect.unwrap(function)
+    if not inspect.isroutine(plain):  # an object with `__call__`
+        plain = inspect.unwrap(plain.__call__)
+    plain = getattr(plain, "__func__", plain)
+    if not isinstance(plain, FunctionType) or "return" not in plain.__annotations__:
+        return Any
+    annotation, names = plain.__annotations__["return"], names_around(plain, {})
+    found = resolve_annotation(plain, "return", annotation, names, job=f"function {plain.__qualname__}")
+    return get_args(found)[-1] if get_origin(found) in (Awaitable, Coroutine) and get_args(found) else found
+
+
+def _codec(tp: Any, where: str) -> WireType[Any]:
+    try:
+        hash(tp)
+    except TypeError:  # an Annotated with extras that can't be hashed
+        return wire_type(tp, where=where)
+    return _kept_codec(tp, where)
+
+
+@lru_cache(maxsize=1_024)
+def _kept_codec(tp: Any, where: str) -> WireType[Any]:
+    """Keep codecs alive. `wire_type` caches them weakly, so each step would compile its type again."""
+    return wire_type(tp, where=where)

@@ -1,0 +1,78 @@
+"""Connects steps to the engine."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from sqlalchemy import ColumnElement, Table, select
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.features.steps import inspection, sql, waking
+from rowlock.features.steps.rows import ROW_FORMAT
+from rowlock.model.problems import Problem
+from rowlock.store import schema
+from rowlock.store.database import Database
+from rowlock.store.db import SqlContext
+from rowlock.worker.application import AppView
+from rowlock.worker.feature import Feature, ServiceContext
+
+if TYPE_CHECKING:
+    from rowlock.worker.background_service import Service
+
+
+class StepsFeature(Feature):
+    """The feature that wakes waiting jobs, and keeps their steps, signals and children as long as they exist."""
+
+    name = "steps"
+    row_formats = (ROW_FORMAT,)
+    tables = {schema.step: None, schema.signal: None}  # deleted with their job
+
+    @override
+    def before_delete(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        sql.delete_of(conn, db, job_ids)
+
+    @override
+    def after_restart(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        sql.delete_of(conn, db, job_ids)
+
+    @override
+    def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        sql.end_sleeps(conn, db, job_ids)
+
+    @override
+    def wake_parents(self, conn: Connection, db: SqlContext, job_ids: Collection[int]) -> Collection[str]:
+        return waking.wake_parents(conn, db, job_ids)
+
+    @override
+    def keeps(self, table: Table, cutoff: datetime) -> Sequence[ColumnElement[bool]]:
+        step, member, job = schema.step.c, schema.batch_job.c, schema.job.c
+        # A parent exists as long as its steps do. MySQL can't read the job table in a DELETE of jobs.
+        if table is schema.job:
+            conditions = [
+                (step.job_id == job.id, job.claimed_at > cutoff),
+                (member.job_id == job.id, step.batch == member.batch),
+            ]
+        elif table is schema.result:
+            conditions = [(member.job_id == schema.result.c.job_id, step.batch == member.batch)]
+        elif table is schema.batch:
+            conditions = [(step.batch == schema.batch.c.id,)]
+        else:
+            return ()
+        return [select(step.job_id).where(*each).correlate(table).exists() for each in conditions]
+
+    @override
+    def explain_wait(self, conn: Connection, job_id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:
+        return inspection.explain_wait(conn, job_id, now)
+
+    @override
+    def problems(self, conn: Connection, db: Database, app: AppView) -> Sequence[Problem]:
+        return list(inspection.problems(conn, db))
+
+    @override
+    def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        from rowlock.features.steps.waker import Waker
+
+        return [Waker(context)]

@@ -1,0 +1,199 @@
+"""Read steps for operators: a job's steps, what it waits for, and the waits that can't end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.steps.rows import CHILDREN_ENDED, StepKind, StepStatus
+from rowlock.features.steps.waking import waiting_parents
+from rowlock.model.durations import about
+from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.settlement import State
+from rowlock.model.validation import counted
+from rowlock.store import schema
+from rowlock.store.admin.counts import table_of
+from rowlock.store.admin.records import MAX_ID, no_record
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.types import as_str
+
+if TYPE_CHECKING:
+    from rowlock.store.db import SqlContext
+
+MAX_SIGNALS = 100
+"""The number of unread signals that are listed."""
+MAX_CHECKED = 1_000
+"""The number of blocked jobs, and of waiting parents, that `app.status()` checks."""
+GRACE = timedelta(minutes=1)
+"""How long after its last child a parent may still wait, before that is reported."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepInfo:
+    """A saved step of a job. Times are aware and in UTC."""
+
+    name: str
+    kind: str
+    """One of step, transaction, sleep, signal and children."""
+    status: str
+    """One of done, failed, waiting and again. The last is a wait at which the job has ended."""
+    started_at: datetime
+    saved_at: datetime
+    until: datetime | None
+    """When a sleep ends, or a wait for a signal times out."""
+    signal: str | None
+    """The name of the signal that the step waits for."""
+    batch: int | None
+    """The batch of the step's children, for `app.jobs.list(batch=…)`."""
+    children: Mapping[str, int]
+    """The number of children in each state."""
+    value: str | None
+    """The result as JSON, or the message of a failure. None unless `values=True`."""
+
+
+@dataclass(frozen=True, slots=True)
+class SignalInfo:
+    """A signal that no wait has taken. Its time is aware and in UTC."""
+
+    name: str
+    sent_at: datetime
+    value: str | None
+    """The value as JSON. None unless `values=True`."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobSteps:
+    """A job's steps and its first 100 unread signals, each oldest first."""
+
+    steps: tuple[StepInfo, ...]
+    signals: tuple[SignalInfo, ...]
+    parents: tuple[int, ...]
+    """The jobs that have this one as a child. Through a key, several can share a child."""
+
+
+_s, _signal, _member = schema.step.c, schema.signal.c, schema.batch_job.c
+
+_CHILDREN = text("""
+SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs
+  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
+ WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
+
+
+def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSteps:
+    """Return the steps of a job. Raises `NotFound`."""
+    if not 0 <= id <= MAX_ID or conn.execute(select(schema.job.c.id).where(schema.job.c.id == id)).first() is None:
+        raise no_record(db, id)
+    columns = [each for each in _s if values or each is not _s.value]
+    rows = fetch(conn, select(*columns).where(_s.job_id == id).order_by(_s.number, _s.name))
+    counts: dict[int, dict[str, int]] = {}
+    if any(row.batch is not None for row in rows):
+        for row in fetch(conn, _CHILDREN, {"id": id}):
+            counts.setdefault(row.batch, {})[row.job_state] = row.jobs
+    unread = select(_signal.name, _signal.sent_at, *([_signal.value] if values else [])).where(
+        _signal.job_id == id, _signal.status != "taken", _signal.name != CHILDREN_ENDED
+    )
+    signals = fetch(conn, unread.order_by(_signal.id).limit(MAX_SIGNALS))
+    parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
+    return JobSteps(
+        tuple(_info(row, counts.get(row.batch, {}), values=values) for row in rows),
+        tuple(SignalInfo(row.name, row.sent_at, row.value if values else None) for row in signals),
+        tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
+    )
+
+
+def _info(row: Any, children: Mapping[str, int], *, values: bool) -> StepInfo:
+    is_call = row.kind not in {StepKind.SLEEP, StepKind.CHILDREN}
+    has_value = values and is_call and row.status in {StepStatus.DONE, StepStatus.FAILED}
+    return StepInfo(
+        name=row.name,
+        kind=row.kind,
+        status=row.status,
+        started_at=row.started_at,
+        saved_at=row.saved_at,
+        until=row.until,
+        signal=row.signal_name or None,
+        batch=row.batch,
+        children=children,
+        value=row.value if has_value else None,
+    )
+
+
+def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:
+    """Return what a pending job waits for, or None if it has no waiting step."""
+    waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch).where(
+        _s.job_id == id, _s.status == StepStatus.WAITING.value, _s.until.is_(None) | (_s.until > now)
+    )
+    if not (rows := fetch(conn, waiting.order_by(_s.number.desc()).limit(1))):
+        return None
+    [step] = rows
+    facts: dict[str, object] = {"step": step.name, "until": step.until}
+    if step.until is None:
+        states = Counter(
+            {row.job_state: row.jobs for row in fetch(conn, _CHILDREN, {"id": id}) if row.batch == step.batch}
+        )
+        left = sum(states[state] for state in (State.PENDING, State.RUNNING, State.BLOCKED))
+        blocked = f" ({states[State.BLOCKED]:,} blocked)" if states[State.BLOCKED] else ""
+        clause = f"it waits in step {step.name!r} for {left:,} of {states.total():,} children{blocked}"
+        return f"{clause} in batch {step.batch}", facts | {"batch": step.batch, "unfinished": left}
+    until = f"until {step.until.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z, in {about(step.until - now)}"
+    if step.kind == StepKind.SLEEP:
+        return f"it sleeps in step {step.name!r} {until}", facts
+    clause = f"it waits in step {step.name!r} for signal {step.signal_name!r} {until}"
+    return clause, facts | {"signal": step.signal_name}
+
+
+def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
+    """Report the pending parents that won't go on by themselves."""
+    blocked = f"""
+SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) c
+  JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch
+  JOIN rowlock_job p ON p.id = b.parent
+ WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job ORDER BY p.id"""
+    oldest = f"""
+SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
+  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT {MAX_CHECKED}) w
+  JOIN rowlock_job p ON p.id = w.job_id LEFT JOIN rowlock_batch b ON b.id = w.batch
+ WHERE p.state = 'pending' AND p.attempt = 0 ORDER BY p.id"""
+    if not (parents := fetch(conn, text(oldest))):
+        return
+    if found := fetch(conn, text(blocked)):
+        advice = "Deploy code that can run the child, then replay it. Or purge it, which counts as its failure."
+        yield _problem(db, found, "for a blocked child", advice, ("explain", found[0].child))
+    if found := _in_cycles(parents):
+        advice = "A child has the key of a job that waits for it. Cancel one of these jobs."
+        yield _problem(db, found, "in a cycle", advice, ("show", found[0].id))
+    now, from_db = database_now(conn, db), db.dialect.from_db
+    # Skip jobs that are due sooner. A deploy may have removed their step, and they wait for something else.
+    asleep = [row for row in parents if (from_db(row.run_at) or now) - now > timedelta(days=366)]
+    if found := [row for row in asleep if row.batch is None or now - (from_db(row.ended_at) or now) > GRACE]:
+        advice = "Check that a worker is running. If one is, make the job due."
+        yield _problem(db, found, "for children that have ended", advice, ("run-now", found[0].id))
+
+
+def _in_cycles(parents: list[Any]) -> list[Any]:
+    """Return the parents that wait for themselves, through other parents."""
+    waits_for: dict[int, int | None] = {row.id: row.waits_for for row in parents}
+    while len(rest := {id: child for id, child in waits_for.items() if child in waits_for}) < len(waits_for):
+        waits_for = rest
+    children = set(waits_for.values())
+    return [row for row in parents if row.id in waits_for and row.id in children]
+
+
+def _problem(db: SqlContext, parents: list[Any], what: str, advice: str, command: tuple[str, int]) -> Problem:
+    first, job = parents[0].id, as_str(parents[0].job)
+    return Problem(
+        ProblemKind.STUCK_WAIT,
+        f"{counted(len(parents), 'job')} {'waits' if len(parents) == 1 else 'wait'} {what}: job {first} ({job})",
+        advice,
+        ("jobs", command[0], str(command[1]), *database_option(db.name)),
+        count=len(parents),
+        job=job,
+        job_id=first,
+    )

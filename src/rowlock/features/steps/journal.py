@@ -1,0 +1,162 @@
+"""The saved steps of one attempt, and the rules for adding to them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NamedTuple, NoReturn
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import CorruptPayload, SignalTimeout, StepError, StepFailed
+from rowlock.features.steps import sql
+from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus
+from rowlock.model.log_labels import job_label
+from rowlock.model.outcomes import Snooze
+from rowlock.model.payload.codec import WireType
+from rowlock.store.operation import On, Operation, Step
+from rowlock.worker.attempts.running_job import RunningJob
+from rowlock.worker.monitoring.error_log import log
+
+MAX_STEPS = 10_000
+MAX_BYTES = 16 * 2**20
+"""The maximum size of a job's saved values. Every attempt reads them all."""
+_CALLS = {StepKind.STEP, StepKind.TRANSACTION}
+
+
+class Leave(BaseException):
+    """Unwinds a handler whose attempt is over. It isn't an `Exception`, so that handlers don't catch it by mistake."""
+
+
+class Failure(NamedTuple):
+    """A step's final failure that the handler may still catch."""
+
+    error: StepFailed
+    if_caught: Checkpoint
+    """The row to save when the handler goes on to another step."""
+    if_fatal: Checkpoint | None = None
+    """The row to save if the job ends with this failure, so that a replay starts the wait again."""
+
+
+class Journal:
+    """The checkpoints of one attempt. Its operations can run again after a database error."""
+
+    def __init__(self, running: RunningJob) -> None:
+        self.db, self.record = running.db, running.record
+        self._running = running
+        self.leaving: BaseException | None = None
+        """The outcome or the error with which the attempt ends, whatever the handler does."""
+        self.failures: list[Failure] = []
+        self.has_checkpoint = False
+        """Whether this attempt has saved a step."""
+        self.open_batches: set[int] = set()
+        self._steps: dict[str, Checkpoint] | None = None
+        self._bytes = self._begun = 0
+        self._in_doubt = False
+
+    def leave(self, why: BaseException) -> NoReturn:
+        """End the attempt with an outcome or an error. The first one counts, unless a later one reports a misuse."""
+        if self.leaving is None or (isinstance(why, StepError) and not isinstance(self.leaving, StepError)):
+            self.leaving = why
+        raise Leave
+
+    def doubt(self) -> None:
+        """Note that a write may have been committed although it raised an error."""
+        self._in_doubt = True
+
+    def find(self, name: str, kind: StepKind) -> Operation[Checkpoint | None]:
+        """Return the saved step with this name. If work remains for it, check first that the attempt may go on."""
+        steps = yield from self._load()
+        saved = steps.get(name)
+        if saved is not None and saved.kind is not kind and not {saved.kind, kind} <= _CALLS:
+            raise StepError(f"step {name!r} is saved as a {saved.kind}, and is now a {kind}; give it another name")
+        if saved is None and len(steps) >= MAX_STEPS:
+            raise StepError(f"step {name!r}: a job has at most {MAX_STEPS:,} steps; go on in another job")
+        if saved is None or saved.status not in {StepStatus.DONE, StepStatus.FAILED}:
+            yield from self._go_on()
+        return saved
+
+    def _load(self) -> Operation[dict[str, Checkpoint]]:
+        if self._steps is None or self._in_doubt:
+            db, record, in_doubt = self.db, self.record, self._in_doubt and self._steps is not None
+            saved: sql.Saved = yield own(
+                lambda conn: sql.reload(conn, db, record) if in_doubt else sql.load(conn, db, record.id)
+            )
+            if in_doubt and saved.steps != self._steps:  # the write was committed
+                self._checkpointed()
+            if self._steps is None or in_doubt:  # otherwise a parallel step has loaded them meanwhile
+                self._steps, self.open_batches, self._in_doubt = saved.steps, saved.open_batches, False
+                self._bytes = sum(len(step.value.encode()) for step in saved.steps.values())
+        return self._steps
+
+    def _go_on(self) -> Operation[None]:
+        for failure in list(self.failures):
+            yield from self.save(failure.if_caught)
+            if failure in self.failures:  # a parallel step may have saved it, too
+                self.failures.remove(failure)
+                label = job_label(self.record.id, self.record.job, self.db.name)
+                log.warning("%s: %s; the handler goes on", label, failure.error)
+        context = self._running.context
+        context.raise_if_lost()
+        # Crash suspects run one at a time. Without leaving, long jobs would also resume one at a time.
+        if context.stopping or (self.has_checkpoint and self.record.suspect):
+            self.leave(Snooze(timedelta(0)))
+
+    def save(self, step: Checkpoint) -> Operation[None]:
+        """Commit a checkpoint. Raises `LeaseLost`."""
+        yield own(lambda conn: sql.save(conn, self.db, self.record, step))
+        self.saved(step)
+
+    def saved(self, step: Checkpoint) -> None:
+        """Note a committed checkpoint."""
+        assert self._steps is not None
+        before, self._steps[step.name] = self._steps.get(step.name), step
+        self._bytes += len(step.value.encode()) - (0 if before is None else len(before.value.encode()))
+        if step.status is not StepStatus.AGAIN:
+            self._checkpointed()
+
+    def _checkpointed(self) -> None:
+        self.has_checkpoint = True
+        self._running.on_checkpoint()
+
+    def check_size(self, name: str, value: str) -> None:
+        """Raise `StepError` if the job has no room for this value."""
+        if self._bytes + len(value.encode()) > MAX_BYTES:
+            raise StepError(
+                f"step {name!r}: the results of a job's steps can have {MAX_BYTES // 2**20} MiB in all; store the data "
+                f"elsewhere, and return its id"
+            )
+
+    def new(self, name: str, kind: StepKind, status: StepStatus) -> Checkpoint:
+        """Return a step that begins now."""
+        self._begun = max(self._begun, len(self._steps or ())) + 1
+        return Checkpoint(name, kind, status, "null", self._begun, self.db.clock.host_now())
+
+    def fail(self, step: Checkpoint, why: str, if_fatal: Checkpoint | None = None) -> StepFailed:
+        """Note a final failure, and return the error for the handler."""
+        failed = step._replace(status=StepStatus.FAILED, value=json.dumps(why))
+        self.failures.append(Failure(error := _error_of(failed), failed, if_fatal))
+        return error
+
+
+def own(work: Callable[[Connection], Any]) -> Step:
+    """Return a step of an operation that runs on Rowlock's own connection."""
+    return Step(work, On.OWN)
+
+
+def result_of(step: Checkpoint, codec: WireType[Any]) -> Any:
+    """Return the result of a step that has ended. Raises its `StepFailed`, or `StepError` if it doesn't fit."""
+    if step.status is StepStatus.FAILED:
+        raise _error_of(step)
+    try:
+        return codec.decode(step.value)
+    except CorruptPayload as error:
+        raise StepError(
+            f"the value of step {step.name!r} {error.problem}; deploy a type that fits, and replay the job"
+        ) from None
+
+
+def _error_of(step: Checkpoint) -> StepFailed:
+    kind = SignalTimeout if step.kind is StepKind.SIGNAL else StepFailed
+    return kind(f"step {step.name!r} failed: {json.loads(step.value)}", step.name)

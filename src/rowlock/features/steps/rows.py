@@ -1,0 +1,113 @@
+"""The content of a row of `rowlock_step`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+import msgspec
+from sqlalchemy import select
+
+from rowlock.store import schema
+from rowlock.store.row_format import RowFormat
+
+CHILDREN_ENDED = ""
+"""The name of the signal that the end of a batch sends to its parent. Users' signals can't have an empty name."""
+
+
+class StepKind(StrEnum):
+    """The method of `Context` that took a step."""
+
+    STEP = "step"
+    TRANSACTION = "transaction"
+    SLEEP = "sleep"
+    SIGNAL = "signal"
+    CHILDREN = "children"
+
+
+class StepStatus(StrEnum):
+    """How far a saved step is."""
+
+    DONE = "done"
+    FAILED = "failed"
+    """The handler has caught its failure and gone on. Each later attempt gets the same `StepFailed`."""
+    WAITING = "waiting"
+    AGAIN = "again"
+    """The job has ended at this wait. After a replay, the wait starts again."""
+
+
+class Child(msgspec.Struct, array_like=True, gc=False):
+    """A child job."""
+
+    id: int
+    job: int
+    """An index into `Children.jobs`."""
+
+
+class ChildFailure(msgspec.Struct, array_like=True, gc=False):
+    """How a child ended that didn't succeed."""
+
+    state: str
+    category: str | None = None
+    error_class: str | None = None
+
+
+class Children(msgspec.Struct):
+    """The value of a `children` step. Results aren't copied into it."""
+
+    jobs: list[str]
+    children: list[Child]
+    """In the order of the calls."""
+    failed: dict[int, ChildFailure]
+
+    def __post_init__(self) -> None:
+        if not all(0 <= child.job < len(self.jobs) for child in self.children):
+            raise ValueError("a child has no job")
+
+    def encode(self) -> str:
+        """Return this value as JSON."""
+        return msgspec.json.encode(self).decode()
+
+    @staticmethod
+    def decode(text: str) -> Children:
+        """Return a stored value. Raises `msgspec.MsgspecError`."""
+        return msgspec.json.decode(text, type=Children)
+
+
+class Checkpoint(NamedTuple):
+    """A saved step."""
+
+    name: str
+    kind: StepKind
+    status: StepStatus
+    value: str
+    """JSON: the result, the message of a failure, or `Children`."""
+    number: int
+    """The order in which the job's steps began."""
+    started_at: datetime
+    signal_name: str | None = None
+    """The name of the signal that ends the wait."""
+    until: datetime | None = None
+    """When a sleep ends, or a wait for a signal times out."""
+    batch: int | None = None
+
+
+def _decode(row: Any) -> Checkpoint:
+    kind, status = StepKind(row.kind), StepStatus(row.status)
+    if kind in {StepKind.STEP, StepKind.TRANSACTION} and status not in {StepStatus.DONE, StepStatus.FAILED}:
+        raise ValueError("a call doesn't wait")
+    if kind is StepKind.CHILDREN:
+        if Children.decode(row.value).children and row.batch is None:
+            raise ValueError("children need a batch")
+    elif status is StepStatus.FAILED:
+        msgspec.json.decode(row.value, type=str)
+    elif status is StepStatus.WAITING and row.until is None:
+        raise ValueError("a wait needs an end")
+    return Checkpoint(
+        row.name, kind, status, row.value, row.number, row.started_at, row.signal_name, row.until, row.batch
+    )
+
+
+_c = schema.step.c
+ROW_FORMAT = RowFormat(_c.job_id, _decode, select(schema.step).order_by(_c.job_id.desc()))

@@ -1,0 +1,166 @@
+"""The statements with which an attempt reads and writes its steps.
+
+Every write checks the attempt's claim in its transaction, and locks the job's row for that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import LeaseLost, StepError
+from rowlock.features.steps.rows import ROW_FORMAT, Checkpoint, StepKind, StepStatus
+from rowlock.model.batched import batched
+from rowlock.store import schema
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.types import Claimed, FencedUpdate, uncached
+
+if TYPE_CHECKING:
+    from rowlock.store.db import SqlContext
+
+_UNCHANGED = "attempt = attempt"
+_RESTART = (
+    "attempt = 1, handed_back = 0, claimed_at = {now}, expires_at = NULL,"
+    " error_category = NULL, error_class = NULL, error_summary = NULL"
+)
+"""The SET clause of a checkpoint. Attempts and the timeout count from here, and a job that has begun can't expire."""
+
+
+class Saved(NamedTuple):
+    """The steps of a job, when its attempt took the first one."""
+
+    steps: dict[str, Checkpoint]
+    open_batches: set[int]
+
+
+_s, _b = schema.step.c, schema.batch.c
+_SAVED = select(schema.step, _b.id.label("found_batch"), _b.ended_at).outerjoin(schema.batch, _b.id == _s.batch)
+
+
+def load(conn: Connection, db: SqlContext, id: int) -> Saved:
+    """Return the saved steps of a job. Raises `StepError` if one is unreadable, because it must not run again."""
+    rows = fetch(conn, _SAVED.where(_s.job_id == id))
+    steps = {step.name: step for _, step in ROW_FORMAT.read(db, rows)}
+    for row in rows:
+        if row.name not in steps or row.batch != row.found_batch:
+            raise StepError(f"saved step {row.name!r} can't be read; repair its row, or replay the job with restart")
+    return Saved(steps, {row.batch for row in rows if row.batch is not None and row.ended_at is None})
+
+
+def reload(conn: Connection, db: SqlContext, record: Claimed) -> Saved:
+    """Return the saved steps after a write whose outcome is unknown. The lock waits until that write has ended."""
+    with db.transaction(conn):
+        hold(conn, db, record)
+        return load(conn, db, record.id)
+
+
+def hold(conn: Connection, db: SqlContext, record: Claimed) -> None:
+    """Lock the attempt's job until the transaction ends. Raises `LeaseLost`."""
+    if not db.dialect.fenced_update(conn, db, _fence(record, _UNCHANGED), wait=True):
+        raise _lost(record)
+
+
+def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) -> None:
+    """Write a checkpoint, if the attempt still holds its job. Raises `LeaseLost`."""
+    to_db = db.dialect.to_db
+    row: dict[str, Any] = {
+        "job_id": record.id,
+        "name": step.name,
+        "kind": step.kind.value,
+        "status": step.status.value,
+        "value": step.value,
+        "number": step.number,
+        "signal_name": step.signal_name,
+        "batch": step.batch,
+        "until": step.until and to_db(step.until),
+        "started_at": to_db(step.started_at),
+        "saved_at": to_db(db.clock.host_now()),
+    }
+    fence = _fence(record, _UNCHANGED if step.status is StepStatus.AGAIN else _RESTART)
+    if not db.dialect.fenced_upsert(conn, db, fence, schema.step.name, ("job_id", "name"), row):
+        raise _lost(record)
+
+
+def _fence(record: Claimed, assignments: str) -> FencedUpdate:
+    return FencedUpdate(assignments, [{"id": record.id, "token": record.token}])
+
+
+def _lost(record: Claimed) -> LeaseLost:
+    return LeaseLost(f"job {record.id} ({record.job!r}): this attempt no longer owns the job, so it can't save a step")
+
+
+# --- signals ------------------------------------------------------------------------------------------------------
+
+
+class Received(NamedTuple):
+    """A signal that no wait has taken."""
+
+    id: int
+    value: str
+
+
+# A repeated `dedupe` is skipped here. With a unique index, senders would wait for each other's transactions.
+_NEXT_SIGNAL = """
+SELECT {now} AS read_at, found.id, found.value FROM (SELECT 1 AS n) one LEFT JOIN (
+  SELECT s.id, s.value FROM rowlock_signal s
+   WHERE s.job_id = :id AND s.name = :name AND s.status <> 'taken' AND (s.dedupe IS NULL OR NOT EXISTS (
+         SELECT 1 FROM rowlock_signal t
+          WHERE t.job_id = :id AND t.name = :name AND t.dedupe = s.dedupe AND t.status = 'taken'))
+   ORDER BY s.id LIMIT 1) found ON 1 = 1"""
+
+
+def next_signal(conn: Connection, db: SqlContext, id: int, name: str) -> tuple[Received | None, datetime]:
+    """Return the job's oldest signal of this name that no wait has taken, and the database's time."""
+    statement = text(_NEXT_SIGNAL.format(now=db.dialect.scan_now(db)))
+    [row] = fetch(conn, statement, {"id": id, "name": name} | db.now_params())
+    # MySQL returns a test clock's time as text.
+    now = db.dialect.from_db(row.read_at) if db.clock.bound is None else db.clock.bound()
+    assert now is not None
+    return None if row.id is None else Received(row.id, row.value), now
+
+
+def take_signal(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint, signal_id: int) -> None:
+    """Save a wait, and mark the signal that has ended it."""
+    with db.transaction(conn):
+        save(conn, db, record, step)
+        conn.execute(text("UPDATE rowlock_signal SET status = 'taken' WHERE id = :id"), {"id": signal_id})
+
+
+def send(conn: Connection, db: SqlContext, id: int, name: str, value: str, dedupe: str | None = None) -> None:
+    """Insert a signal. This neither locks the job nor waits for it, and works on a caller's connection."""
+    statement = (
+        "INSERT INTO rowlock_signal (job_id, name, status, dedupe, value, sent_at)"
+        f" VALUES (:id, :name, 'new', :dedupe, :value, {db.dialect.callers_now(db)})"
+    )
+    params: Mapping[str, Any] = {"id": id, "name": name, "dedupe": dedupe, "value": value} | db.now_params()
+    db.dialect.insert_new(conn, statement, params)
+
+
+# --- for operators and retention -----------------------------------------------------------------------------------
+# These can run in a caller's transaction. They read first, because MySQL locks a gap for each row that isn't there.
+
+
+def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Let the sleeps of these locked jobs end now."""
+    sleeping = [_s.kind == StepKind.SLEEP.value, _s.status == StepStatus.WAITING.value]
+    if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *sleeping)).scalars().all():
+        conn.execute(schema.step.update().where(_s.job_id.in_(found), *sleeping).values(until=database_now(conn, db)))
+
+
+def delete_of(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Delete the steps and signals of these locked jobs."""
+    these = f"job_id {db.dialect.in_ids(ids)}"
+    statement = (
+        f"SELECT 1 AS is_step, job_id AS id FROM rowlock_step WHERE {these} GROUP BY job_id"
+        f" UNION ALL SELECT 0, id FROM rowlock_signal WHERE {these}"
+    )
+    rows = fetch(conn, uncached(statement))
+    if with_steps := [row.id for row in rows if row.is_step]:
+        conn.execute(uncached(f"DELETE FROM rowlock_step WHERE job_id {db.dialect.in_ids(with_steps)}"))
+    for part in batched([row.id for row in rows if not row.is_step], db.dialect.max_batch):
+        db.dialect.delete_by_id(conn, schema.signal.name, part)

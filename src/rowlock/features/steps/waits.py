@@ -1,0 +1,245 @@
+"""The steps that wait. A job that waits is a snoozed job, and its `run_at` is the latest end of the wait."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from functools import partial
+from itertools import islice
+from typing import Any, NoReturn
+
+from rowlock.databases import of_call
+from rowlock.errors import ArgumentError, CorruptPayload, JobFailed, RowlockError, StepError, StepFailed
+from rowlock.features.steps import children, sql
+from rowlock.features.steps.application import StepsApp
+from rowlock.features.steps.codecs import json_codec, signal_codec
+from rowlock.features.steps.journal import Failure, Journal, own, result_of
+from rowlock.features.steps.rows import CHILDREN_ENDED, Checkpoint, ChildFailure, Children, StepKind, StepStatus
+from rowlock.model.calls import shared_connection
+from rowlock.model.durations import MAX_DELAY
+from rowlock.model.enqueue_options import instant
+from rowlock.model.job import Call
+from rowlock.model.outcomes import Snooze
+from rowlock.model.return_type import returns_value
+from rowlock.model.settlement import State
+from rowlock.model.steps import ChildrenWait, SignalWait, Sleep, Wait
+from rowlock.model.validation import check_span
+from rowlock.store.admin.replay import Replay
+from rowlock.store.db import database_now
+from rowlock.store.operation import Operation
+from rowlock.store.payload_schemas import save_for_enqueue
+from rowlock.worker.registry import KnownVersions
+
+MAX_CHILDREN = 100_000
+_UNFINISHED = {State.PENDING, State.RUNNING, State.BLOCKED}
+_OVER = {StepStatus.DONE, StepStatus.FAILED}
+
+
+class Waiting:
+    """One call of `ctx.sleep`, `ctx.wait_signal` or `ctx.children`."""
+
+    def __init__(self, app: StepsApp, journal: Journal, name: str, wait: Wait) -> None:
+        self._app = app
+        self._journal = journal
+        self._db = journal.db
+        self._name = name
+        self._wait = wait
+        self._calls: children.Calls | None = None
+
+    def run(self) -> Operation[Any]:
+        """Return the result if the wait is over, and else end the attempt. This can run again after an error."""
+        match self._wait:
+            case Sleep() as sleep:
+                return self._sleep(sleep)
+            case SignalWait() as wait:
+                return self._signal(wait)
+            case ChildrenWait() as wait:
+                return self._children(wait)
+
+    @property
+    def _is_retry(self) -> bool:
+        """Whether an attempt has failed since the wait began. Saving the wait again clears that failure."""
+        return self._journal.record.attempt > 1
+
+    def _leave(self, left: timedelta) -> NoReturn:
+        self._journal.leave(Snooze(min(left, MAX_DELAY)))
+
+    def _span(self, value: object, what: str) -> timedelta:
+        what = f"step {self._name!r}: {what}"
+        return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=StepError)
+
+    def _until(self, step: Checkpoint, now: datetime, *, is_new: bool) -> Operation[None]:
+        """End the attempt, unless the time of this wait is over."""
+        assert step.until is not None
+        if step.until > now:
+            if is_new or self._is_retry:
+                yield from self._journal.save(step)
+            self._leave(step.until - now)
+
+    def _sleep(self, sleep: Sleep) -> Operation[None]:
+        journal, name = self._journal, self._name
+        step = yield from journal.find(name, StepKind.SLEEP)
+        if step is not None and step.status in _OVER:
+            return
+        now: datetime = yield own(partial(database_now, db=self._db))
+        is_new = step is None or step.status is not StepStatus.WAITING
+        if step is None or is_new:
+            step = journal.new(name, StepKind.SLEEP, StepStatus.WAITING)._replace(until=self._end_of(sleep, now))
+        yield from self._until(step, now, is_new=is_new)
+        yield from journal.save(step._replace(status=StepStatus.DONE))
+
+    def _end_of(self, sleep: Sleep, now: datetime) -> datetime:
+        if not isinstance(sleep.until, datetime):
+            return now + self._span(sleep.until, "the duration")
+        try:
+            return instant(sleep.until, what="the time")
+        except RowlockError as error:
+            raise StepError(f"step {self._name!r}: {error}") from None
+
+    def _signal(self, wait: SignalWait) -> Operation[Any]:
+        journal, name, db = self._journal, self._name, self._db
+        try:
+            codec = signal_codec(wait.signal)
+        except RowlockError as error:
+            raise StepError(f"step {name!r}: {error}") from None
+        timeout, signal = self._span(wait.timeout, "timeout"), wait.signal.name
+        saved = yield from journal.find(name, StepKind.SIGNAL)
+        if saved is not None and saved.status in _OVER:
+            return result_of(saved, codec)
+        found: tuple[sql.Received | None, datetime] = yield own(
+            lambda conn: sql.next_signal(conn, db, journal.record.id, signal)
+        )
+        received, now = found
+        if saved is None or saved.status is StepStatus.AGAIN:
+            step = journal.new(name, StepKind.SIGNAL, StepStatus.WAITING)
+            step = step._replace(signal_name=signal, until=now + timeout)
+        else:
+            step = saved._replace(signal_name=signal)  # a deploy may have renamed the signal
+        if received is None:
+            yield from self._until(step, now, is_new=step != saved)
+            raise journal.fail(step, f"no signal {signal!r} came in time", step._replace(status=StepStatus.AGAIN))
+        done = step._replace(status=StepStatus.DONE, value=received.value)
+        value = result_of(done, codec)  # first, so that a signal that doesn't fit is kept
+        journal.check_size(name, done.value)
+        yield own(lambda conn: sql.take_signal(conn, db, journal.record, done, received.id))
+        journal.saved(done)
+        return value
+
+    # --- children -------------------------------------------------------------------------------------------
+
+    def _children(self, wait: ChildrenWait) -> Operation[list[Any]]:
+        journal = self._journal
+        step = yield from journal.find(self._name, StepKind.CHILDREN)
+        if step is None:
+            yield from self._start(wait.calls)
+            return []
+        if (batch := step.batch) is None:
+            return []
+        if step.status is StepStatus.WAITING and batch in journal.open_batches:
+            if self._is_retry:
+                yield from journal.save(step)
+            self._leave(MAX_DELAY)
+        if step.status is StepStatus.AGAIN:
+            yield from self._wait_again(step, Replay(self._db, KnownVersions(self._app, self._db)))
+        members: dict[int, children.Member] = yield own(lambda conn: children.members(conn, batch))
+        value, is_new = Children.decode(step.value), step.status is StepStatus.WAITING
+        if is_new:
+            if any(each.state in _UNFINISHED for each in members.values()):  # somebody has replayed a child
+                yield from self._wait_again(step, None)
+            value.failed = _failures(value, members)
+        results = self._results(value, members)
+        if not value.failed or wait.return_exceptions:
+            if is_new:
+                yield from journal.save(step._replace(status=StepStatus.DONE, value=value.encode()))
+            return results
+        first = next(each for each in results if isinstance(each, JobFailed))
+        why = f"{len(value.failed):,} of {len(results):,} children didn't succeed: {first}"
+        error = StepFailed(f"step {step.name!r} failed: {why}", step.name)
+        if is_new:
+            caught = step._replace(status=StepStatus.FAILED, value=value.encode())
+            journal.failures.append(Failure(error, caught, step._replace(status=StepStatus.AGAIN)))
+        raise error from first
+
+    def _start(self, given: Iterable[Any]) -> Operation[None]:
+        """Enqueue the children, and end the attempt. Without any, save the step and return."""
+        journal, db = self._journal, self._db
+        if self._calls is None:  # `given` can be read only once
+            self._calls = [(call.job, self._app._events.enqueuing(call)) for call in self._checked(given)]
+        calls = self._calls
+        step = journal.new(self._name, StepKind.CHILDREN, StepStatus.WAITING)._replace(signal_name=CHILDREN_ENDED)
+        if not calls:
+            yield from journal.save(step._replace(status=StepStatus.DONE, value=Children([], [], {}).encode()))
+            return
+        journal.check_size(self._name, "")
+        parameters = {job._parameters for job, _ in calls}
+        yield from save_for_enqueue(db, {each.fingerprint: each.schema for each in parameters}, None)
+        started: children.Started = yield own(lambda conn: children.start(conn, db, journal.record, step, calls))
+        journal.saved(started.step)
+        for job, results in started.results.items():
+            self._app._enqueued(db, job, started.requests[job], results)
+        self._leave(MAX_DELAY)
+
+    def _checked(self, given: Iterable[Any]) -> list[Call]:
+        calls: list[Call] = list(islice(given, MAX_CHILDREN + 1))
+        try:
+            if len(calls) > MAX_CHILDREN:
+                raise ArgumentError(f"there are more than {MAX_CHILDREN:,} children; split them")
+            if calls:
+                self._check(calls)
+        except RowlockError as error:
+            raise StepError(f"step {self._name!r}: {error}") from None
+        return calls
+
+    def _check(self, calls: list[Call]) -> None:
+        connection, detached = shared_connection(calls, self._app.declared_jobs, None, False, who="children")
+        if connection is not None or detached:
+            raise ArgumentError("children commit with their step, so they can't have a connection, or be detached")
+        databases, now = self._app.databases, self._db.clock.host_now()
+        for call in calls:
+            if call.request.batch is not None or call.request.debounce_ms:
+                raise ArgumentError(f"child {call.job.name!r} can't have a batch or a debounce")
+            call.request.check_expiry(call.job.name, now)
+        for call in {(call.job, call.options.get("schema")): call for call in calls}.values():
+            job = call.job
+            if of_call(databases, call).name != self._db.name:
+                raise ArgumentError(f"child {job.name!r} must be in its parent's database, {self._db.name!r}")
+            if job.has_handler and job._can_be_typed and job._kept_result is None and returns_value(job):
+                raise ArgumentError(f'child {job.name!r} returns a value that isn\'t kept; add keep_result="1h" to it')
+
+    def _wait_again(self, step: Checkpoint, replay: Replay | None) -> Operation[None]:
+        journal, waiting = self._journal, step._replace(status=StepStatus.WAITING)
+        yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
+        journal.saved(waiting)
+        self._leave(MAX_DELAY)
+
+    def _results(self, value: Children, members: Mapping[int, children.Member]) -> list[Any]:
+        declared = [self._app.declared_jobs.get(name) for name in value.jobs]
+        codecs = [(job and job._kept_result) or json_codec() for job in declared]
+        results: list[Any] = []
+        for child in value.children:
+            label, member = f"job {child.id} ({value.jobs[child.job]!r})", members.get(child.id)
+            if (how := value.failed.get(child.id)) is not None:
+                message = f"{label} is {how.state}"
+                results.append(
+                    JobFailed(child.id, how.state, message, category=how.category, error_class=how.error_class)
+                )
+                continue
+            try:
+                stored = None if member is None else member.result
+                results.append(None if stored is None else codecs[child.job].decode(stored))
+            except CorruptPayload as error:
+                raise StepError(
+                    f"step {self._name!r}: the result of {label} {error.problem}; deploy a type that fits, and replay "
+                    f"this job"
+                ) from None
+        return results
+
+
+def _failures(value: Children, members: Mapping[int, children.Member]) -> dict[int, ChildFailure]:
+    failed: dict[int, ChildFailure] = {}
+    for child in value.children:
+        if (member := members.get(child.id)) is None:
+            failed[child.id] = ChildFailure("purged")
+        elif member.state is not State.SUCCEEDED:
+            failed[child.id] = ChildFailure(member.state.value, member.category, member.error_class)
+    return failed

@@ -1,0 +1,61 @@
+"""The background service that wakes jobs for their signals, and cancels the children of cancelled jobs."""
+
+from __future__ import annotations
+
+from rowlock.features.steps import waking
+from rowlock.store.lease_clock import monotonic
+from rowlock.store.probes import Probe
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import ServiceContext
+
+SCAN_EVERY_S = 5.0
+"""The interval between two pages of the scan for cancelled parents."""
+
+
+class Waker(Service):
+    """A service that polls for new signals every `job.poll_ms`."""
+
+    max_idle_pause_s = 10.0  # keep this short, because it delays signals
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context.db, context.health("waker"))
+        self._context = context
+        self._scan_at = monotonic() + SCAN_EVERY_S
+        self._after = 0
+
+    def probe(self) -> Probe:
+        """Return the queries for new signals, and for waiting parents if their scan is due."""
+        scan = [waking.any_waiting_parent(self.db)] if monotonic() >= self._scan_at else []
+        return Probe([waking.any_new_signal(self.db), *scan])
+
+    async def work(self) -> float:
+        """Handle one page of signals. Return the seconds until the next poll, 0 if more may remain."""
+        has_more = await self._wake()
+        if monotonic() >= self._scan_at:
+            # After a cancel, go on at once: the children can be parents, too.
+            self._scan_at = monotonic() + (0.0 if await self._scan() else SCAN_EVERY_S)
+        return 0.0 if has_more else self._context.app.settings.job.poll_ms / 1000
+
+    async def catch_up(self) -> None:
+        """Handle all new signals and cancelled parents."""
+        while await self._wake():
+            pass
+        while await self._scan() or self._after:
+            pass
+
+    async def _wake(self) -> bool:
+        woken = await self.query(self.db.arun_if_due(waking.wake))
+        if woken.queues:
+            self._context.wake(woken.queues)
+        return woken.has_more
+
+    async def _scan(self) -> bool:
+        """Check one page of waiting parents. Return whether the children of any were cancelled."""
+        parents, self._after = await self.query(self.db.aread(waking.cancelled_parents, self._after))
+        done = False
+        for parent in parents:
+            page = waking.CancelledPage(0, is_done=False)
+            while page.after is not None:
+                page = await self.query(self.db.arun(waking.cancel_children, parent, page.after))
+            done |= page.is_done
+        return done

@@ -1,0 +1,174 @@
+"""The statements that wake waiting jobs, and that pass a cancel on to children.
+
+No wake-up is lost, because a signal stays `new` while its job runs. It is marked as `seen` only after one statement has
+found both the signal and its job not running. Every later attempt begins after the signal's commit, and so finds it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.steps import sql
+from rowlock.features.steps.rows import CHILDREN_ENDED
+from rowlock.model.batches import batch_id
+from rowlock.model.context import headers_of
+from rowlock.model.settlement import State
+from rowlock.store import schema
+from rowlock.store.admin.audit import AuditContext
+from rowlock.store.admin.cancel import cancel_or_request
+from rowlock.store.admin.records import Filter
+from rowlock.store.dialects.base import fetch
+from rowlock.store.types import UNPARK, as_str, one_of, uncached
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+    from rowlock.store.db import SqlContext
+
+PAGE = 200
+"""The number of signals or children that one transaction handles."""
+SCAN = 1_000
+"""The number of waiting parents that one scan checks for a cancel."""
+NOT_RUNNING = (State.PENDING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
+
+_WAITS_FOR_CHILDREN = "s.status = 'waiting' AND s.kind = 'children'"
+
+
+class Woken(NamedTuple):
+    """The result of `wake`."""
+
+    queues: set[str]
+    has_more: bool
+
+
+def _new_signals(db: SqlContext) -> str:
+    return f"rowlock_signal s {db.dialect.force_index('rowlock_signal_new')}"
+
+
+def waiting_parents(db: SqlContext) -> str:
+    """Return the table `s` and the condition for the steps that wait for children."""
+    return f"rowlock_step s {db.dialect.force_index('rowlock_step_waiting')} WHERE {_WAITS_FOR_CHILDREN}"
+
+
+def any_new_signal(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if a signal is new."""
+    return f"SELECT {db.dialect.scan_now(db)} FROM {_new_signals(db)} WHERE s.status = 'new' ORDER BY s.id LIMIT 1"
+
+
+def any_waiting_parent(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if a job waits for children."""
+    return f"SELECT {db.dialect.scan_now(db)} FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1"
+
+
+def wake(conn: Connection, db: SqlContext) -> Woken:
+    """Handle one page of new signals: make the jobs due that wait for them."""
+    statement = f"""
+SELECT s.id, s.job_id, j.state,
+       (SELECT count(*) FROM rowlock_step w
+         WHERE w.job_id = s.job_id AND w.status = 'waiting' AND w.signal_name = s.name) AS waits
+  FROM {_new_signals(db)} LEFT JOIN rowlock_job j ON j.id = s.job_id
+ WHERE s.status = 'new' AND (j.id IS NULL OR j.state {one_of(NOT_RUNNING)}) ORDER BY s.id LIMIT {PAGE}"""
+    if not (new := fetch(conn, text(statement))):
+        return Woken(set(), has_more=False)
+    with db.transaction(conn):
+        if orphans := [each.id for each in new if each.state is None]:
+            db.dialect.delete_by_id(conn, schema.signal.name, orphans)
+        locked = _lock_idle(conn, db, {each.job_id for each in new})
+        seen = [each for each in new if each.job_id in locked]
+        queues = _make_due(conn, db, {each.job_id: locked[each.job_id] for each in seen if each.waits})
+        if seen:
+            these = f"id {db.dialect.in_ids([each.id for each in seen])}"
+            table = f"rowlock_signal {db.dialect.index_hints.by_id}"
+            conn.execute(uncached(f"UPDATE {table} SET status = 'seen' WHERE {these} AND status <> 'taken'"))
+    return Woken(queues, has_more=len(new) == PAGE and bool(seen or orphans))
+
+
+def wake_parents(conn: Connection, db: SqlContext, parents: Collection[int]) -> set[str]:
+    """Wake the jobs whose children have ended, in the transaction that ends the batches. Return their queues."""
+    locked = _lock_idle(conn, db, parents)
+    for id in sorted(set(parents) - locked.keys()):  # it may be about to leave
+        sql.send(conn, db, id, CHILDREN_ENDED, "null")
+    return _make_due(conn, db, locked)
+
+
+def _lock_idle(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, str]:
+    """Lock those of the jobs that aren't running, except locked ones. Return the queue of each."""
+    jobs = db.dialect.select_jobs("id, queue", sorted(ids), *NOT_RUNNING)
+    rows = fetch(conn, uncached(f"{jobs} {db.dialect.skip_locked()}"))
+    return {row.id: as_str(row.queue) for row in rows}
+
+
+def _make_due(conn: Connection, db: SqlContext, jobs: Mapping[int, str]) -> set[str]:
+    """Make locked jobs due, and return their queues. Include cancelled jobs, because a replay keeps their time."""
+    if not jobs:
+        return set()
+    now = db.dialect.now(db)
+    change = db.dialect.update_jobs(f"run_at = {now}, {UNPARK}", sorted(jobs), State.PENDING, State.CANCELLED)
+    conn.execute(uncached(f"{change} AND run_at > {now}"), db.now_params())
+    queues = set(jobs.values())
+    for queue in sorted(queues):
+        db.dialect.enqueue.notify(conn, db, queue)
+    return queues
+
+
+# --- cancelled parents --------------------------------------------------------------------------------------------
+
+
+class CancelledParent(NamedTuple):
+    """A cancelled job that waits for a batch of children."""
+
+    id: int
+    batch: int
+
+
+class CancelledPage(NamedTuple):
+    """The result of `cancel_children`."""
+
+    after: int | None
+    """The cursor for the next page, or None if there is none."""
+    is_done: bool
+    """False if there are more children, or if the parent was locked or has been replayed."""
+
+
+def cancelled_parents(conn: Connection, db: SqlContext, after: int) -> tuple[list[CancelledParent], int]:
+    """Check one page of waiting parents. Return the cancelled ones, and the next `after`, which is 0 at the end."""
+    page = f"{waiting_parents(db)} AND s.job_id > :after"
+    bound = text(f"SELECT s.job_id FROM {page} ORDER BY s.job_id LIMIT 1 OFFSET {SCAN - 1}")
+    last: int | None = conn.execute(bound, {"after": after}).scalar()
+    statement = (
+        f"SELECT s.job_id, s.batch FROM {page} {'' if last is None else 'AND s.job_id <= :last'}"
+        " AND s.batch IS NOT NULL AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"
+    )
+    rows = fetch(conn, text(statement), {"after": after, "last": last})
+    return [CancelledParent(row.job_id, row.batch) for row in rows], last or 0
+
+
+_ACTIVE_CHILDREN = text(f"""
+SELECT j.id, j.state, j.headers FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
+ WHERE m.batch = :batch AND m.job_id > :after AND j.state IN ('pending', 'running') AND NOT EXISTS (
+       SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch
+        WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL)
+ ORDER BY m.job_id LIMIT {PAGE}""")
+_WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch = :batch")
+
+
+def cancel_children(conn: Connection, db: Database, parent: CancelledParent, after: int) -> CancelledPage:
+    """Cancel one page of the children that a cancelled job has created, unless another batch waits for them."""
+    with db.transaction(conn):
+        lock = db.dialect.select_jobs("id, queue", [parent.id], State.CANCELLED)
+        if not (locked := fetch(conn, uncached(f"{lock} {db.dialect.skip_locked()}"))):
+            return CancelledPage(None, is_done=False)
+        rows = fetch(conn, _ACTIVE_CHILDREN, {"batch": parent.batch, "after": after})
+        # A job that existed already, with a child's key, has another batch in its headers, or none.
+        own = [row for row in rows if batch_id(headers_of(row.headers)) == parent.batch]
+        pending = {row.id for row in own if row.state == State.PENDING}
+        audit = AuditContext({"parent": parent.id}, None)
+        cancel_or_request(conn, db, pending, {row.id for row in own} - pending, audit, None, Filter())
+        if len(rows) == PAGE:
+            return CancelledPage(rows[-1].id, is_done=False)
+        conn.execute(_WAIT_AGAIN, {"id": parent.id, "batch": parent.batch})
+        _make_due(conn, db, {row.id: as_str(row.queue) for row in locked})  # for its replay
+    return CancelledPage(None, is_done=True)

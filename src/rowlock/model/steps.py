@@ -1,0 +1,154 @@
+"""The types behind the steps of `Context`: signals, and the interface of the feature that runs steps."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime
+from typing import Any, Generic, Protocol, TypeVar
+from weakref import WeakSet
+
+from rowlock.model.durations import Duration
+from rowlock.model.validation import check_text
+
+T = TypeVar("T")
+H = TypeVar("H", covariant=True)
+
+NAME_BYTES = 255
+"""The maximum size of a step's name, a signal's name and a signal's `dedupe`."""
+
+declared_signals: WeakSet[Signal[Any]] = WeakSet()
+"""The signals of this process. The command line checks a value against those with its name."""
+
+
+class Signal(Generic[T]):
+    """A kind of message for a job that waits: `approval = Signal[Decision]("approval")`.
+
+    Send one with `job.signal`, and receive it with `ctx.wait_signal`. The value can have any type that a job's
+    parameter can have. Without a type, it is a JSON value.
+
+    Args:
+        name: The name under which its values are stored, 1..255 bytes.
+
+    Raises:
+        DeclarationError: The name is invalid.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = check_text(name, what="Signal: name", high=NAME_BYTES)
+        declared_signals.add(self)
+
+    def __repr__(self) -> str:
+        return f"Signal({self.name!r})"
+
+
+class _HasHandler(Protocol[H]):
+    @property
+    def handler(self) -> H: ...
+
+
+class ChildCall(Protocol[H]):
+    """What `job.prepare(…)` returns. `H` is the type of the job's handler."""
+
+    @property
+    def job(self) -> _HasHandler[H]:
+        """The job to call."""
+        ...
+
+
+class StepMethods(Protocol):
+    """The implementation of the `Context` methods with the same names."""
+
+    def step(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """See `Context.step`."""
+        ...
+
+    def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Awaitable[Any]:
+        """See `Context.astep`."""
+        ...
+
+    def transaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """See `Context.transaction`."""
+        ...
+
+    def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Awaitable[Any]:
+        """See `Context.atransaction`."""
+        ...
+
+    def wait(self, name: str, wait: Wait) -> Any:
+        """Return the result of a wait that is over, or end the attempt."""
+        ...
+
+    def await_(self, name: str, wait: Wait) -> Awaitable[Any]:
+        """`wait` for async code."""
+        ...
+
+
+class Sleep:
+    """The arguments of `ctx.sleep`."""
+
+    def __init__(self, until: Duration | datetime) -> None:
+        self.until = until
+
+
+class SignalWait:
+    """The arguments of `ctx.wait_signal`."""
+
+    def __init__(self, signal: Signal[Any], timeout: Duration) -> None:
+        self.signal = signal
+        self.timeout = timeout
+
+
+class ChildrenWait:
+    """The arguments of `ctx.children`."""
+
+    def __init__(self, calls: Iterable[Any], *, return_exceptions: bool) -> None:
+        self.calls = calls
+        self.return_exceptions = return_exceptions
+
+
+Wait = Sleep | SignalWait | ChildrenWait
+
+
+class AttemptSteps(StepMethods, Protocol):
+    """The steps of one attempt. They have the last word on how it ends."""
+
+    def end(self, value: Any, error: BaseException | None) -> Any:
+        """Return or raise the attempt's result, given what the handler returned or raised."""
+        ...
+
+    def aend(self, value: Any, error: BaseException | None) -> Awaitable[Any]:
+        """`end` for async code. It first lets parallel steps finish."""
+        ...
+
+
+class HasSteps(Protocol):
+    """An attempt, in a worker or in a handler process."""
+
+    @property
+    def steps(self) -> AttemptSteps | None:
+        """None until the handler takes its first step."""
+        ...
+
+
+def call_handler(attempt: HasSteps, handler: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a sync handler. Do this inside the middleware, which then sees a wait as an ordinary outcome."""
+    value = error = None
+    try:
+        value = handler(*arguments)
+    except BaseException as raised:
+        if attempt.steps is None:
+            raise
+        error = raised
+    return value if attempt.steps is None else attempt.steps.end(value, error)
+
+
+async def acall_handler(attempt: HasSteps, handler: Callable[..., Any], *arguments: Any) -> Any:
+    """`call_handler` for an async handler."""
+    value = error = None
+    try:
+        value = await handler(*arguments)
+    except BaseException as raised:
+        if attempt.steps is None:
+            raise
+        error = raised
+    return value if attempt.steps is None else await attempt.steps.aend(value, error)

@@ -1,0 +1,36 @@
+"""The steps of `context(job)`, for a handler that a unit test calls directly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from rowlock.errors import KitError
+from rowlock.model.steps import Sleep, Wait
+
+
+class PlainSteps:
+    """Steps that are plain calls, and sleeps that end at once. Nothing is saved."""
+
+    def step(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call the function."""
+        return function(*args, **kwargs)
+
+    async def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Await the function."""
+        return await function(*args, **kwargs)
+
+    transaction = step
+    atransaction = astep
+
+    def wait(self, name: str, wait: Wait) -> Any:
+        """Skip a sleep. Raises `KitError` for other waits."""
+        if not isinstance(wait, Sleep):
+            raise KitError(
+                f"step {name!r} waits for a signal or for children, which needs a database; enqueue the job in a "
+                f"TestApp, and call drain()"
+            )
+
+    async def await_(self, name: str, wait: Wait) -> Any:
+        """`wait` for async code."""
+        return self.wait(name, wait)

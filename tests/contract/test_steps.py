@@ -1,0 +1,714 @@
+"""Jobs go on after their saved steps, and wait without a slot (U1..U14)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Context, Dead, JobGroup, Signal
+from rowlock.errors import (
+    ArgumentError,
+    DatabaseUnavailable,
+    EncodeError,
+    JobFailed,
+    KitError,
+    NotFound,
+    SignalTimeout,
+    StepFailed,
+)
+from rowlock.features.batches import sql as batches
+from rowlock.features.batches.callbacks import end_batches
+from rowlock.features.retention import sql as retention
+from rowlock.features.steps import journal, runner, sql, waking
+from rowlock.model.settlement import State
+from rowlock.testing import TestApp, assert_idempotent, context
+from support.databases import Database
+from support.live import Live
+from support.waiting import wait_until_async
+
+DAY = date(2027, 1, 1)
+only_logic = pytest.mark.databases("sqlite", reason="U1: this doesn't depend on the database")
+
+
+@dataclass
+class Decision:
+    day: date
+
+
+approval = Signal[Decision | None]("approval é")
+
+
+class Shop:
+    """A test case, with a child job and functions that note their calls."""
+
+    def __init__(self, t: TestApp, engine: sa.Engine) -> None:
+        self.t, self.engine = t, engine
+        self.calls: list[Any] = []
+        self.broken: set[int] = set()
+
+        @self.job(keep_result="1s")
+        def day(n: int) -> date:
+            if n in self.broken:
+                raise Dead("no")
+            self.calls.append(n)
+            return date(2027, 1, n)
+
+        self.day = day
+
+    def job(self, **options: Any) -> Callable[[Any], Any]:
+        defaults = {"max_attempts": 2, "timeout": 30}
+        return lambda handler: self.t.app.job(**{"name": handler.__name__, **defaults, **options})(handler)
+
+    def note(self, what: str) -> date:
+        self.calls.append(what)
+        return DAY
+
+    def fail(self, what: str) -> None:
+        self.calls.append(what)
+        raise OSError
+
+    def run(self, id: int, rounds: int = 1) -> str:
+        for _ in range(rounds):
+            self.t.advance(minutes=10)
+            self.t.drain()
+        return self.t.jobs.get(id).state
+
+    def count(self, rows: str) -> int:
+        with self.engine.connect() as conn:
+            return conn.exec_driver_sql(f"SELECT count(*) FROM {rows}").scalar_one()
+
+    def execute(self, statement: str) -> None:
+        with self.engine.begin() as conn:
+            conn.exec_driver_sql(statement)
+
+
+@pytest.fixture
+def shop(app_factory: Callable[..., App], engine: sa.Engine) -> Iterator[Shop]:
+    with TestApp(app_factory(JobGroup()), engine=engine, allow_failures=True) as t:
+        yield Shop(t, engine)
+
+
+# --- steps ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_sleep_keeps_the_key_frees_lock_and_limit_and_outlives_expiry(shop: Shop) -> None:  # contract: U1, U6, U7
+    t = shop.t
+    t.app.limit("one", concurrency=1)
+
+    @shop.job(lock="one", limit="one", expires="1h")
+    def order(ctx: Context, n: int) -> None:
+        assert ctx.step("a", shop.note, f"a{n}") == DAY
+        try:
+            with suppress(BaseException):
+                ctx.sleep("rest", "14d" if n == 1 else t.now + timedelta(days=99))
+        finally:
+            ctx.step("a ", shop.note, f"b{n}")
+
+    first, second = order.using(key="k").enqueue(1).id, order.enqueue(2).id
+    t.drain()
+    t.advance(days=13)
+    t.sweep()
+    assert (t.drain(), shop.calls, order.using(key="k").enqueue(1).created) == (0, ["a1", "a2"], False)
+    assert t.jobs.explain(first).sentence.startswith("it sleeps in step 'rest' until")
+    assert [each.id for each in t.jobs.list(waiting=True).items] == [second, first]
+    assert [(each.due, each.retrying, each.scheduled) for each in t.app.status().databases] == [(0, 0, 2)]
+    t.advance(days=1)
+    t.jobs.run_now(second)
+    t.drain()
+    assert shop.calls[2:] == ["b1", "b2"]
+    assert [(name, step.value) for name, step in t.steps(first).items()] == [
+        ("a", '"2027-01-01"'),
+        ("rest", None),
+        ("a ", '"2027-01-01"'),
+    ]
+
+
+@only_logic
+def test_attempts_count_for_each_step_and_a_deploy_can_move_steps(shop: Shop) -> None:  # contract: U2, U5, U12
+    names = [1, 2, 3]
+
+    def flaky(n: int) -> None:
+        shop.calls.append(n)
+        if shop.calls.count(n) == 1 or n in shop.broken:
+            raise OSError
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        for n in names:
+            with suppress(OSError):
+                ctx.step(f"s{n}", flaky, n)
+
+    shop.broken, id = {3}, order.enqueue().id
+    assert (shop.run(id, 4), shop.calls) == ("dead", [1, 1, 2, 2, 3, 3])
+    assert shop.t.jobs.get(id).error_class.endswith("OSError")
+    names, shop.calls = [2, 4, 1, 3], [3]
+    shop.t.jobs.replay(id)
+    assert (shop.run(id, 3), shop.calls) == ("dead", [3, 4, 4, 3, 3])
+    shop.broken, shop.calls = set(), [1, 2, 3, 4]
+    shop.t.jobs.replay(id, restart=True)
+    assert (shop.run(id), shop.calls[4:]) == ("succeeded", [2, 4, 1, 3])
+
+
+@only_logic
+def test_a_job_that_is_replayed_during_a_sweep_keeps_its_steps(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U13
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.sleep("a", "1d")
+
+    def replay_first(conn: sa.Connection, db: Any, subject: Any, branch: int, keys: Any) -> Any:
+        if subject.name == "rowlock_job":
+            conn.exec_driver_sql("UPDATE rowlock_job SET state = 'pending', finished_at = NULL")
+        return hold(conn, db, subject, branch, keys)
+
+    shop.run(id := order.enqueue().id)
+    shop.t.jobs.cancel(id)
+    hold = retention.hold
+    monkeypatch.setattr(retention, "hold", replay_first)
+    shop.t.advance(days=400)
+    shop.t.sweep()
+    assert (shop.t.jobs.get(id).state, list(shop.t.steps(id))) == ("pending", ["a"])
+
+
+@only_logic
+def test_a_job_that_crashed_as_it_began_to_wait_is_waiting_and_not_retrying(shop: Shop) -> None:  # contract: U5, U14
+    @shop.job()
+    def order(ctx: Context, sleeps: bool) -> None:
+        ctx.sleep("a", "1d") if sleeps else ctx.child("a", shop.day.using(delay="1d").prepare(1))
+
+    ids = [order.enqueue(sleeps).id for sleeps in (True, False)]
+    shop.t.drain()
+    shop.execute("UPDATE rowlock_job SET attempt = 1, run_at = created_at WHERE job = 'order'")
+    assert shop.t.drain() == 2
+    assert [shop.t.jobs.explain(id).facts["step"] for id in ids] == ["a", "a"]
+
+
+@only_logic
+def test_a_caught_failure_is_saved(shop: Shop) -> None:  # contract: U5
+    @shop.job()
+    def order(ctx: Context) -> None:
+        try:
+            ctx.step("ship", shop.fail, "ship")
+        except StepFailed as error:
+            ctx.step("refund", shop.note, f"refund {error.step}")
+        ctx.sleep("rest", 1)
+
+    assert (shop.run(order.enqueue().id, 3), shop.calls) == ("succeeded", ["ship", "ship", "refund ship"])
+
+
+@only_logic
+def test_a_type_that_changes_during_a_sleep_never_runs_the_step_again(shop: Shop) -> None:  # contract: U3, U12
+    def number(what: str) -> int:
+        raise AssertionError(what)
+
+    functions: list[Any] = [shop.note]
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.step("a", functions[-1], "a")
+        ctx.sleep("rest", 1)
+
+    shop.run(id := order.enqueue().id)
+    functions.append(number)
+    assert shop.run(id) == "dead"
+    assert "step 'a' doesn't fit" in shop.t.jobs.get(id).error_summary
+    functions.pop()
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["a"])
+
+
+@only_logic
+def test_misuse_makes_the_job_dead_at_once_and_says_why(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U2, U3, U10
+    monkeypatch.setattr(journal, "MAX_STEPS", 3)
+    monkeypatch.setattr(journal, "MAX_BYTES", 100)
+
+    @shop.job()
+    def forgetful() -> int:
+        return 1
+
+    def bound(ctx: Context) -> None:
+        with shop.engine.connect() as conn, shop.t.app.bind(conn):
+            ctx.step("a", int)
+
+    cases: dict[str, Callable[[Context], object]] = {
+        "comes twice": lambda ctx: [ctx.step("a", int) for _ in range(2)],
+        "is blank": lambda ctx: ctx.step(" ", int),
+        "inside another step": lambda ctx: ctx.step("a", ctx.sleep, "b", 1),
+        "inside a transaction": bound,
+        "can't be saved": lambda ctx: ctx.step("a", lambda: DAY),
+        "give the function": lambda ctx: ctx.step("a", 7),
+        "an async function": lambda ctx: ctx.step("a", asyncio.sleep, 0),
+        "at most 3 steps": lambda ctx: [ctx.step(str(n), int) for n in range(4)],
+        "MiB in all": lambda ctx: ctx.step("a", str, "x" * 100),
+        "no time zone": lambda ctx: ctx.sleep("a", datetime(2030, 1, 1)),  # noqa: DTZ001
+        "timeout is 'soon'": lambda ctx: ctx.wait_signal("a", approval, timeout="soon"),
+        "give a Signal": lambda ctx: ctx.wait_signal("a", "approval", timeout=1),
+        "add keep_result": lambda ctx: ctx.child("a", forgetful.prepare()),
+        "job.prepare": lambda ctx: ctx.child("a", forgetful),
+        "or a debounce": lambda ctx: ctx.child("a", shop.day.using(key="k", debounce=1).prepare(1)),
+        "wait for itself": lambda ctx: ctx.child("a", order.using(key=ctx.key).prepare("")),
+    }
+
+    @shop.job()
+    def order(ctx: Context, case: str) -> None:
+        with suppress(Exception):
+            cases[case](ctx)
+
+    @shop.job(transactional=True)
+    def whole(ctx: Context) -> None:
+        ctx.step("a", int)
+
+    ids = {case: order.using(key=case).enqueue(case).id for case in cases} | {"transactional": whole.enqueue().id}
+    shop.t.drain()
+    for case, id in ids.items():
+        record = shop.t.jobs.get(id)
+        assert (record.state, record.attempt) == ("dead", 1), case
+        assert case in record.error_summary
+    assert (shop.count("rowlock_job"), shop.count("rowlock_batch")) == (len(ids), 0)
+
+
+@only_logic
+def test_the_timeout_counts_from_the_last_step_and_a_stop_spends_no_attempt(shop: Shop) -> None:  # contract: U5, U6
+    @shop.job(max_attempts=1)
+    def order(ctx: Context, seconds: int) -> None:
+        shop.calls.append("top")
+        for n in range(3):
+            ctx.step(f"s{n}", lambda: shop.t.advance(seconds).year)
+            if len(shop.calls) == 1:
+                ctx._stop()  # as a shutdown does
+
+    assert (shop.run(order.enqueue(20).id), shop.calls) == ("succeeded", ["top", "top"])
+    assert shop.run(late := order.enqueue(31).id) == "dead"
+    assert shop.t.jobs.get(late).error_category == "timed_out"
+
+
+def test_an_attempt_that_has_lost_its_job_saves_nothing(shop: Shop) -> None:  # contract: U4
+    def steal(id: int) -> None:
+        shop.execute(f"UPDATE rowlock_job SET token = 'other' WHERE id = {id}")
+
+    def book() -> None:
+        shop.day.enqueue(1)
+
+    @shop.job()
+    def order(ctx: Context, kind: str) -> None:
+        steal(ctx.id)
+        ctx.child("a", shop.day.prepare(2)) if kind == "child" else getattr(ctx, kind)(
+            "a", book if kind != "step" else int
+        )
+        shop.calls.append("went on")
+
+    order.enqueue_many(["step", "transaction", "child"])
+    shop.t.drain()
+    assert (shop.calls, shop.count("rowlock_step"), shop.count("rowlock_job")) == ([], 0, 3)
+
+
+@only_logic
+def test_a_lost_reply_repeats_the_write_and_takes_one_signal(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U4, U8
+    monkeypatch.setattr(runner, "RETRY_S", 0)
+    db, failed = shop.t.databases["default"], set[str]()
+    run, save = db.run, sql.save
+    saved: list[str] = []
+
+    def note(conn: Any, db: Any, record: Any, step: Any) -> None:
+        saved.append(step.name)
+        save(conn, db, record, step)
+
+    def lose_the_reply(*args: Any, **kwargs: Any) -> Any:
+        result = run(*args, **kwargs)
+        if saved and saved[-1] not in failed:
+            failed.add(saved[-1])
+            raise DatabaseUnavailable("lost")
+        return result
+
+    @shop.job(max_attempts=1, keep_result="1h")
+    def order(ctx: Context) -> list[Decision | None]:
+        ctx.step("a", shop.note, "a")
+        got = [ctx.wait_signal(name, approval, timeout=1) for name in "bc"]
+        ctx.child("d", shop.day.prepare(1))
+        return got
+
+    id = order.enqueue().id
+    for value in (None, Decision(DAY)):
+        order.signal(approval, value, id=id)
+    monkeypatch.setattr(sql, "save", note)
+    monkeypatch.setattr(db, "run", lose_the_reply)
+    shop.t.drain()
+    assert (order.result(id), shop.calls, failed) == ([None, Decision(DAY)], ["a", 1], {*"abcd"})
+
+
+def test_a_transaction_commits_with_its_step_or_not_at_all(shop: Shop) -> None:  # contract: U4
+    def book(ctx: Context, n: int) -> int:
+        ctx.connection.execute(sa.text(f"UPDATE rowlock_job SET priority = priority + 1 WHERE id = {other}"))
+        id = shop.day.enqueue(n).id
+        if n == 2:
+            raise Dead("no")
+        if n == 3:
+            ctx.connection.commit()
+        return id
+
+    async def abook(ctx: Context) -> int:
+        await ctx.aconnection.execute(sa.text(f"UPDATE rowlock_job SET priority = priority + 1 WHERE id = {other}"))
+        return (await shop.day.aenqueue(4)).id
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        for n in (1, 2, 3):
+            with suppress(StepFailed):
+                ctx.transaction(f"t{n}", book, ctx, n)
+        ctx.sleep("rest", 1)
+
+    @shop.job(max_attempts=1)
+    async def aorder(ctx: Context) -> None:
+        await ctx.atransaction("t", abook, ctx)
+        await ctx.asleep("rest", 1)
+
+    other, ids = shop.day.using(delay="1d").enqueue(9).id, [order.enqueue().id, aorder.enqueue().id]
+    assert [shop.run(id, 2) for id in ids] == ["succeeded"] * 2
+    assert (sorted(shop.calls), shop.t.jobs.get(other).priority) == ([1, 4], 102)
+
+
+@only_logic
+def test_parallel_steps_finish_before_the_attempt_ends(shop: Shop) -> None:  # contract: U6
+    failed = asyncio.Event()
+
+    async def work(what: str) -> date:
+        if what == "b":
+            await failed.wait()
+        shop.calls.append(what)
+        if not failed.is_set():
+            failed.set()
+            raise OSError
+        return DAY
+
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        await asyncio.gather(ctx.astep("b", work, "b"), ctx.astep("a", work, "a"))
+        got = await ctx.achild("c", shop.day.prepare(1)), await ctx.await_signal("w", approval, timeout="1d")
+        shop.calls.append(got)
+
+    @shop.job()
+    async def wrong(ctx: Context, blocks: bool) -> None:
+        ctx.sleep("s", 1) if blocks else await asyncio.gather(ctx.asleep("s", 1), ctx.astep("a", work, "x"))
+
+    order.signal(approval, None, id=(id := order.enqueue().id))
+    assert (shop.run(id, 2), shop.calls) == ("succeeded", ["a", "b", "a", 1, (DAY, None)])
+    for blocks, why in ((False, "runs beside step 's'"), (True, "would block the event loop")):
+        assert shop.run(id := wrong.enqueue(blocks).id) == "dead"
+        assert why in shop.t.jobs.get(id).error_summary
+
+
+@only_logic
+def test_debounce_dedupe_and_schedules_treat_a_sleeping_job_as_active(shop: Shop) -> None:  # contract: U7
+    t = shop.t
+
+    @shop.job(dedupe_for="1d")
+    def order(ctx: Context, n: int) -> None:
+        ctx.sleep("rest", "25m")
+        shop.calls.append(n)
+
+    @shop.job()
+    def report(ctx: Context, n: int) -> None:
+        ctx.sleep("rest", "25m")
+        shop.calls.append(n)
+
+    t.schedules.put("often", report.prepare(0), "*/10 * * * *", overlap="skip")
+    order.using(key="k").enqueue(1)
+    shop.run(report.using(key="d", debounce=1).enqueue(2).id)
+    assert len(t.enqueued(report)) == 2
+    shop.run(report.using(key="d", debounce=1).enqueue(3).id)
+    assert (len(t.enqueued(report)), shop.calls) == (2, [])
+    t.schedules.delete("often")
+    shop.run(1, 6)
+    assert (sorted(shop.calls), order.using(key="k").enqueue(4).created) == ([0, 1, 2, 3], False)
+
+
+# --- signals --------------------------------------------------------------------------------------------------------
+
+
+def test_signals_that_are_early_repeated_rolled_back_and_late(shop: Shop) -> None:  # contract: U8
+    t = shop.t
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        got: list[object] = []
+        for n in range(4):
+            try:
+                got.append(ctx.wait_signal(f"w{n}", approval, timeout="1d"))
+            except SignalTimeout:
+                got.append("timeout")
+        shop.calls.append(got)
+
+    keyed = order.using(key="k")
+    id = keyed.enqueue().id
+    for _ in range(2):
+        assert keyed.signal(approval, Decision(DAY), dedupe="event 1") == id
+    t.drain()
+    with shop.engine.connect() as conn:
+        keyed.using(conn).signal(approval, Decision(DAY))
+        conn.rollback()
+    with pytest.raises(EncodeError, match="signal 'approval é'"):
+        keyed.signal(approval, "yes")
+    with pytest.raises(ArgumentError, match="either a key or an id"):
+        order.signal(approval, None)
+    with pytest.raises(ArgumentError, match="doesn't fit"):
+        t.app.steps.signal(id, approval.name, "7")
+    with pytest.raises(NotFound):
+        shop.day.signal(approval, None, id=id)
+    assert t.drain() == 0
+    assert t.jobs.explain(id).facts["signal"] == approval.name
+    t.advance(days=1)
+    t.drain()
+    t.app.steps.signal(id, approval.name, "null", by="ada")
+    t.drain()
+    t.advance(days=1)
+    t.drain()
+    assert shop.calls == [[Decision(DAY), "timeout", None, "timeout"]]
+    assert [(each.action, each.by) for each in t.app.audit.list().items] == [("signal", "ada")]
+    for late in (lambda: keyed.signal(approval, None), lambda: order.signal(approval, None, id=id)):
+        with pytest.raises(NotFound):
+            late()
+
+
+def test_a_signal_from_an_old_snapshot_and_with_its_enqueue(shop: Shop) -> None:  # contract: U8
+    @shop.job()
+    def order(ctx: Context) -> None:
+        shop.calls.append(ctx.wait_signal("w", approval, timeout="1d"))
+
+    with shop.engine.begin() as conn:
+        conn.exec_driver_sql("SELECT count(*) FROM rowlock_job")
+        order.using(key="a").enqueue()
+        shop.t.drain()
+        order.using(conn, key="a").signal(approval, None)
+        order.using(conn, key="b").enqueue()
+        order.using(conn, key="b").signal(approval, None)
+    assert (shop.t.drain(), shop.calls) == (2, [None, None])
+
+
+@only_logic
+def test_a_replayed_job_gets_its_signal_or_waits_anew(shop: Shop) -> None:  # contract: U8, U12
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.wait_signal("w", approval, timeout="1d")
+
+    t, cancelled, late = shop.t, order.enqueue().id, order.enqueue().id
+    t.drain()
+    t.jobs.cancel(cancelled)
+    order.signal(approval, None, id=cancelled)
+    t.drain()
+    t.jobs.replay(cancelled)
+    assert shop.run(cancelled) == "succeeded"
+    t.advance(days=1)
+    assert shop.run(late) == "dead"
+    t.jobs.replay(late)
+    assert shop.run(late) == "pending"
+
+
+@pytest.mark.parametrize("is_control", [False, True])
+def test_a_wake_up_between_the_last_look_and_the_settlement_is_not_lost(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_control: bool
+) -> None:  # contract: U9
+    if is_control:  # treat a running job like one that has left
+        monkeypatch.setattr(waking, "NOT_RUNNING", tuple(State))
+    db, raced = shop.t.databases["default"], set[str]()
+
+    @shop.job()
+    def order(ctx: Context, kind: str) -> None:
+        try:
+            if kind == "signal":
+                ctx.wait_signal("w", approval, timeout="1d")
+            else:
+                ctx.children("c", [shop.day.prepare(1)], return_exceptions=True)
+        finally:  # the job has looked, and isn't settled yet
+            if kind not in raced:
+                raced.add(kind)
+                order.signal(approval, None, id=ctx.id)
+                shop.t.jobs.cancel(job="day")
+                db.run(end_batches)
+                db.run(waking.wake)
+
+    ids = [order.enqueue(kind).id for kind in ("signal", "child")]
+    assert [shop.run(id) for id in ids] == ["pending" if is_control else "succeeded"] * 2
+    stuck = [each.job_id for each in shop.t.app.status().problems if each.kind == "stuck_wait"]
+    assert stuck == (ids[1:] if is_control else [])
+
+
+async def test_a_live_worker_leaves_no_job_asleep(app_factory: Callable[..., App], database: Database) -> None:
+    # contract: U9, U10
+    live, ended = Live(app_factory, database, workers=8, enqueue_wait_ms=30_000), list[int]()
+
+    @live.jobs.job(max_attempts=1, timeout=30, keep_result="1h", name="double")
+    async def double(n: int) -> int:
+        return 2 * n
+
+    @live.jobs.job(max_attempts=1, timeout=30, name="order")
+    async def order(ctx: Context, n: int) -> None:
+        for number in range(2):
+            await ctx.await_signal(f"w{number}", approval, timeout="1d")
+        ended.append(sum(await ctx.achildren("c", [double.prepare(n), double.prepare(1)])))
+
+    async with live.worker():
+        ids = [each.id for each in await order.aenqueue_many(range(8))]
+        for id in ids * 2:
+            await order.asignal(approval, None, id=id)
+        await wait_until_async(lambda: len(ended) == 8)
+    assert sorted(ended) == [2 * n + 2 for n in range(8)]
+
+
+# --- children -------------------------------------------------------------------------------------------------------
+
+
+def test_children_and_their_results_are_kept_as_long_as_their_parent(shop: Shop) -> None:  # contract: U10, U13
+    t = shop.t
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        days = ctx.children("c", [shop.day.prepare(1), shop.day.using(delay="10d").prepare(2)])
+        ctx.sleep("rest", "10d")
+        shop.calls.append(days + ctx.children("none", []))
+
+    id = order.enqueue().id
+    order.signal(approval, None, id=id)
+    for days in (10, 10, 6):
+        t.drain()
+        t.advance(days=days)
+        t.sweep()
+    assert shop.calls == [1, 2, [date(2027, 1, 1), date(2027, 1, 2)]]
+    assert (t.steps(id)["c"].children, t.app.steps.get(id + 1).parents) == ({"succeeded": 2}, (id,))
+    t.advance(days=2)
+    t.sweep()
+    t.sweep()
+    tables = ("job", "step", "signal", "result", "batch", "batch_job")
+    assert [shop.count(f"rowlock_{each}") for each in tables] == [0] * 6
+
+
+def test_every_end_of_a_child_wakes_the_parent(shop: Shop) -> None:  # contract: U10, U14
+    t, late = shop.t, shop.day.using(delay="1h")
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        calls = [
+            *map(shop.day.prepare, (1, 2, 3)),
+            late.prepare(4),
+            late.using(expires="2h").prepare(5),
+            late.prepare(6),
+        ]
+        results = ctx.children("c", calls, return_exceptions=True)
+        shop.calls.append([each.state if isinstance(each, JobFailed) else each for each in results])
+
+    shop.broken, id = {2, 3}, order.enqueue().id
+    t.drain()
+    dead, cancelled, _, blocked = (each.record.id for each in t.enqueued(shop.day)[2:])
+    t.jobs.purge(dead)
+    t.jobs.cancel(cancelled)
+    shop.execute(f"UPDATE rowlock_job SET payload = 'x' WHERE id = {blocked}")
+    t.advance(hours=2)
+    t.drain()
+    assert "for 1 of 6 children (1 blocked)" in t.jobs.explain(id).sentence
+    [problem] = [each for each in t.app.status().problems if each.kind == "stuck_wait"]
+    assert (problem.job_id, problem.command) == (id, ("jobs", "explain", str(blocked)))
+    t.jobs.purge(blocked)
+    t.drain()
+    assert shop.calls == [1, [DAY, "dead", "purged", "cancelled", "cancelled", "purged"]]
+
+
+@only_logic
+def test_status_reports_parents_that_wait_for_each_other(shop: Shop) -> None:  # contract: U14
+    @shop.job()
+    def order(ctx: Context, other: str) -> None:
+        ctx.child("c", order.using(key=other).prepare(ctx.key))
+
+    order.using(key="a").enqueue("b")
+    shop.t.drain()
+    assert [each.summary for each in shop.t.app.status().problems if each.kind == "stuck_wait"] == [
+        "2 jobs wait in a cycle: job 1 (order)"
+    ]
+
+
+def test_a_replay_of_a_parent_replays_only_its_failed_children(shop: Shop) -> None:  # contract: U11
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.children("c", (shop.day.using(key=n).prepare(n) for n in (1, 2, 3)))
+
+    shop.broken, id = {2}, order.enqueue().id
+    assert shop.run(id) == "dead"
+    assert "1 of 3 children" in shop.t.jobs.get(id).error_summary
+    shop.broken = set()
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), shop.calls, shop.count("rowlock_job")) == ("succeeded", [1, 3, 2], 4)
+
+
+def test_cancel_and_replay_go_down_the_tree(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: U11
+    monkeypatch.setattr(waking, "SCAN", 2)
+    monkeypatch.setattr(batches, "SCAN", 2)
+    shared = shop.day.using(key="k", delay="1h").prepare(1)
+
+    @shop.job()
+    def tree(ctx: Context, depth: int) -> None:
+        ctx.children("c", [tree.prepare(depth - 1)] * 2 + [shared]) if depth else ctx.sleep("rest", "1h")
+
+    [other], id = shop.t.app.enqueue_many([shared]), tree.enqueue(2).id
+    shop.t.drain()
+    shop.t.jobs.cancel(id)
+    assert (shop.run(other.id, 2), shop.count("rowlock_job WHERE state = 'cancelled'")) == ("pending", 7)
+    shop.t.jobs.replay(id)
+    shop.t.advance(hours=1)
+    assert (shop.run(id), shop.count("rowlock_job WHERE state = 'succeeded'")) == ("succeeded", 8)
+
+
+@pytest.mark.databases("postgresql", reason="U13: tenant schemas share a database's connections")
+def test_steps_stay_in_their_tenants_schema(database: Database, engine: sa.Engine) -> None:  # contract: U13
+    app = App(settings={"database": {"default": {"url": database.url, "schemas": ["t7"]}}}, max_attempts=1, timeout=30)
+
+    @app.job(name="where", keep_result="1h")
+    def where(ctx: Context) -> str | None:
+        return ctx.schema
+
+    @app.job(name="order", keep_result="1h")
+    def order(ctx: Context) -> str | None:
+        ctx.transaction("t", lambda: order.signal(approval, None, id=ctx.id))
+        ctx.wait_signal("w", approval, timeout=1)
+        return ctx.child("c", where.prepare())
+
+    try:
+        with TestApp(app, engine=engine) as t, app.in_schema("t7"):
+            id = order.enqueue().id
+            t.drain()
+            assert (order.result(id), len(t.steps(id, database="default.t7"))) == ("t7", 3)
+    finally:
+        with engine.begin() as conn:
+            conn.exec_driver_sql("DROP SCHEMA IF EXISTS t7 CASCADE")
+
+
+# --- the test kit ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@only_logic
+def test_assert_idempotent_tells_a_transaction_from_a_plain_step(shop: Shop) -> None:  # contract: U4
+    @shop.job()
+    def good(ctx: Context) -> None:
+        ctx.transaction("a", lambda: shop.day.enqueue(1).id)
+
+    @shop.job()
+    def bad(ctx: Context) -> None:
+        ctx.step("a", lambda: shop.day.enqueue(1).id)
+
+    assert_idempotent(good, None, lambda: shop.count("rowlock_job"))
+    with pytest.raises(AssertionError, match="doesn't survive"):
+        assert_idempotent(bad, None, lambda: shop.count("rowlock_job"))
+
+
+def test_steps_are_plain_calls_in_a_unit_test() -> None:  # contract: U13
+    ctx = context()
+    assert (ctx.step("a", int, "7"), ctx.transaction("a", int, "8"), ctx.sleep("b", "1y")) == (7, 8, None)
+    with pytest.raises(KitError, match="drain"):
+        ctx.wait_signal("c", approval, timeout=1)

@@ -1,0 +1,55 @@
+"""A killed job goes on after its saved steps, on a thread and in a handler process (U1, U4)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from support.kill import KillKit
+from support.waiting import wait_until
+
+SOURCE = """
+go = Signal[int]("go")
+
+@jobs.job(name="double", max_attempts=1, timeout=30, keep_result="1h")
+def double(n: int) -> int:
+    return 2 * n
+
+@jobs.job(name="booked", max_attempts=1, timeout=30, queue="booked")
+def booked() -> None: ...
+
+@jobs.job(name="order", max_attempts=2, timeout=30, keep_result="1h", executor={executor!r})
+def order(ctx: Context) -> list[int]:
+    def book() -> None:
+        booked.enqueue()
+        hold("in the transaction", ctx)
+
+    ctx.step("first", note, "first")
+    doubled = ctx.children("children", map(double.prepare, (1, 2)))
+    ctx.transaction("book", book)
+    return [*doubled, ctx.wait_signal("go", go, timeout="1h"), ctx.attempt]
+"""
+
+
+@pytest.mark.databases("postgresql", "sqlite", reason="U4: test_steps.py runs the same statements on MySQL and MariaDB")
+@pytest.mark.parametrize("executor", ["thread", pytest.param("process", marks=pytest.mark.slow)])
+def test_a_job_that_is_killed_in_a_transaction_goes_on_there(
+    kill_kit: Callable[..., KillKit], dialect: str, executor: str
+) -> None:
+    # contract: U1, U4, U13
+    kit = kill_kit(SOURCE.format(executor=executor), beside=True, job={"poll_ms": 20})
+    module = kit.module
+    id = module.order.enqueue().id
+    worker = kit.start()
+    kit.wait_for("in the transaction")
+    worker.kill()
+    worker.reap()
+    kit.release("in the transaction")
+    kit.start()
+    wait_until(lambda: module.app.jobs.explain(id).facts.get("signal") == "go", what=kit.story)
+    module.order.signal(module.go, 7, id=id)
+    assert module.order.wait_result(id, timeout=30) == [2, 4, 7, 1]
+    assert len(kit.effects("first")) == 1
+    assert Counter(each.job for each in module.app.jobs.list().items) == {"order": 1, "double": 2, "booked": 1}
