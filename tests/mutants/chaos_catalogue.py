@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from mutants.catalogue import BATCHES, FEATURES, STORE, Change, Mutant
+from mutants.catalogue import BATCHES, FEATURES, SHARED, STORE, Change, Mutant
 
 EVERY = ("postgresql", "sqlite", "mariadb", "mysql")
 
@@ -70,5 +70,95 @@ BUGS: list[Mutant] = [
             "self._keep(burst, CallStatus.SUCCESSOR, active.id, None)",
             "self._discard(burst.rows)",
         ),
+    ),
+]
+
+# These were chosen from the docs and the source, by somebody who hadn't read the workload or the checker.
+BUGS += [
+    bug(
+        "snooze: uses up an attempt",
+        Change("src/rowlock/model/settlement.py", "delay_ms=whole_ms(delay), refund=True", "delay_ms=whole_ms(delay)"),
+    ),
+    bug(
+        "backoff: the pause doesn't double",
+        Change("src/rowlock/model/backoff.py", "min(max(attempt - 1, 0), _ENOUGH_DOUBLINGS)", "0"),
+    ),
+    bug(
+        "key: dedupe_for is ignored",
+        Change(f"{STORE}/jobs/insert.py", "bool(job.dedupe_ms and self._keyed)", "False"),
+    ),
+    bug(
+        "rate limit: a start counts for half of the window",
+        Change(
+            f"{STORE}/jobs/capacity.py",
+            '"every_ms": self._values_of(name).every_ms,',
+            '"every_ms": self._values_of(name).every_ms // 2,',
+        ),
+    ),
+    bug(
+        "lock: holds only within a queue",
+        Change(f"{STORE}/jobs/capacity.py", "db: SqlContext) -> None:", "db: SqlContext, queue=None) -> None:"),
+        Change(
+            f"{STORE}/jobs/capacity.py",
+            "self.reserve(each.queue, each.lock, each.limit)",
+            "self.reserve(each.queue, each.lock if queue in (None, each.queue) else None, each.limit)",
+        ),
+        Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, source.queue)"),
+    ),
+    bug("pause: claims ignore it", Change(SHARED, "WHERE p.queue = :queue)", "WHERE p.queue = :queue AND 1 = 0)")),
+    bug(
+        "expiry: a retry never expires",
+        Change(
+            f"{STORE}/jobs/settle.py",
+            "    elif kind.delay:\n",
+            '    elif kind.delay:\n        parts.append("expires_at = NULL")\n',
+        ),
+    ),
+    bug(
+        "cancel: the request for a running job isn't written",
+        Change(f"{STORE}/admin/cancel.py", "db.dialect.note_cancels(conn, db, sorted(to_request), audit.by)", "pass"),
+    ),
+    bug(
+        "result: jobs that are settled together get the same one",
+        Change(f"{FEATURES}/results/sql.py", "= each.attachment.value", "= results[0].attachment.value"),
+    ),
+    bug(
+        "batch: dead members are counted as cancelled",
+        Change(
+            BATCHES,
+            "    then = enqueue(conn, db, ended)\n",
+            "    ended = BatchEnded(id, ended.succeeded, 0, ended.dead + ended.cancelled, ended.purged)\n"
+            "    then = enqueue(conn, db, ended)\n",
+        ),
+    ),
+    bug(
+        "debounce: a waiting job keeps its first arguments",
+        Change(f"{FEATURES}/debounce/merge.py", '        "payload": request.payload,\n', ""),
+    ),
+    bug(
+        "schedule: only the newest missed run is made up",
+        Change(f"{FEATURES}/schedules/catch_up.py", 'if policy == "all" and (', "if False and ("),
+    ),
+    bug(
+        "retention: deletes dead jobs",
+        Change(
+            f"{FEATURES}/retention/registry.py",
+            "SWEPT_STATES = (State.SUCCEEDED, ",
+            "SWEPT_STATES = (State.DEAD, State.SUCCEEDED, ",
+        ),
+    ),
+    bug(
+        "fifo: a row that waits for its retry is overtaken",
+        Change(
+            f"{FEATURES}/queue_tables/sql/fifo.py",
+            "    yield ~sa.exists().where(*same, earlier)\n",
+            '    if (run_at := queue.column("run_at")) is not None:\n'
+            "        earlier = sa.and_(earlier, passed(db, other.c[run_at.key]))\n"
+            "    yield ~sa.exists().where(*same, earlier)\n",
+        ),
+    ),
+    bug(
+        "transactional: Retry and Snooze commit the handler's writes",
+        Change("src/rowlock/worker/attempts/transactional.py", '"drop", "dead"}', '"drop", "dead", "retry", "snooze"}'),
     ),
 ]
