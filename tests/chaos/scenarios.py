@@ -54,7 +54,7 @@ def _wait_for_end(p: Producer, name: str, id: int) -> None:
 
 def cancel(p: Producer) -> None:
     """Cancel a waiting job and a running one. Restore some of the waiting ones."""
-    waiting, running = p.item("simple", {"delay": 2}), p.item("simple", seconds=6)
+    waiting, running = p.item("simple", {"delay": 2}), p.item("simple", seconds=6, script=["retry"])
     if ids := p.send([waiting, running]):
         time.sleep(1)
         p.log.write("cancel", item=running.id, **_call(p.app.jobs.cancel, ids[1]))

@@ -50,9 +50,12 @@ def transactions(p: Producer) -> Requests:
 
 
 def retries(p: Producer) -> Requests:
-    scripts = (["fail"] * 4, ["fail", "retry"], ["retry"] * 4, ["snooze"], ["fail", "snooze"], ["bug"], ["dead"])
+    scripts = (["fail", "retry"], ["retry"] * 4, ["snooze"], ["fail", "snooze"], ["bug"], ["dead"])
     names = ("retry.thread", "retry.async")
-    yield "jobs", [p.item(p.random.choice(names), script=script) for script in p.random.sample(scripts, 4)]
+    yield (
+        "jobs",
+        [p.item(p.random.choice(names), script=script) for script in (["fail"] * 4, *p.random.sample(scripts, 3))],
+    )
 
 
 def timeouts(p: Producer) -> Requests:
@@ -99,7 +102,7 @@ def limits(p: Producer) -> Requests:
 
 
 def keys(p: Producer) -> Requests:
-    for name in ("keyed.plain", "keyed.window") * 2:
+    for name in (*("keyed.plain", "keyed.window") * 2, "keyed.long_window"):
         script = ["dead"] if p.random.random() < 0.15 else []
         chosen = p.random.sample(["key", "Key", "key 2"], p.random.randint(1, 2))
         yield "jobs", [p.item(name, {"key": key}, seconds=p.random.choice([0.1, 1]), script=script) for key in chosen]
@@ -124,10 +127,10 @@ def queue_tables(p: Producer) -> Requests:
     rows = []
     for name in p.config.queue_tables:
         account = p.random.randrange(2)
-        special = {"chaos_plain": [":long"], "chaos_mail": [":poison"] * 3}.get(name, [])
+        special = {"chaos_plain": [":long"], "chaos_mail": [":poison"] * 3, "chaos_fifo": [":fail"] * 2}
         for _ in range(3):
             rows.append(row := p.item(name, account=account))
-            row.id += p.random.choice([":fail", *special, *[""] * 6])
+            row.id += p.random.choice([":fail", *special.get(name, []), *[""] * 6])
     yield "rows", [*rows, p.item("chaos_mail", {"run_at": time.time() + 5}, account=0)]
 
 

@@ -31,8 +31,9 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
     for name in ("simple", "keyed.plain", "debounced", "retained"):
         declare(name, awork)
     declare("keyed.window", awork, dedupe_for=4)
+    declare("keyed.long_window", awork, dedupe_for=WEEK)  # on a busy machine, the short one ends before its job does
     declare("ordered", awork, queue="ordered")
-    retries = {"max_attempts": 4, "backoff": Backoff(base=0.5, cap=1.2), "retry_on": (ConnectionError,)}
+    retries = {"max_attempts": 4, "backoff": Backoff(base=0.5, cap=1.7), "retry_on": (ConnectionError,)}
     declare("retry.thread", work, **retries)
     declare("retry.async", awork, **retries)
     declare("timeout.thread", work, timeout=1)
@@ -101,10 +102,11 @@ def _subscribe(app: App, config: Config, name: str) -> None:
         "advisory_lock": {"claim": AdvisoryLock("chaos-{account}")},
     }[options.pop("form")]
     if "dead_letter" in options:
-        roles["run_at"] = "run_at"
-        options |= {"dead_letter": tables.metadata.tables[options["dead_letter"]], "backoff": WAIT}
+        options["dead_letter"] = tables.metadata.tables[options["dead_letter"]]
     else:
         roles["processed_at"] = "processed_at"
+    if "dead_letter" in options or options.get("fifo"):
+        roles["run_at"], options["backoff"] = "run_at", WAIT
     if options.get("fifo"):
         roles["group"] = "account"
     table = QueueTable(tables.metadata.tables[name], id="id", payload="item", attempt="attempt", **roles)

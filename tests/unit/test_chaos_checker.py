@@ -159,7 +159,8 @@ class Evidence:
     def _rows(self) -> None:
         self.add("row", "chaos_lease", 10, 11)
         self.add("advisory", "chaos_advisory_lock", 10, 11, account=1)
-        self.add("first", "chaos_fifo", 10, 11, account=1)
+        self.add("first", "chaos_fifo", 10, 11, attempt=2, account=1)
+        self.execute("failed first", "first", 6.5, 7, outcome="fail")
         self.add("second", "chaos_fifo", 11, 12, account=1)
         self.join("first", "second")
         self.add("poison", "chaos_mail", 10, 11)
@@ -245,6 +246,11 @@ class Evidence:
         self.add("x", "plain.1", start + 3, start + 4, attempt=2)
         self.lose("x", start, start + 2)
 
+    def retry_despite_cancel(self) -> None:
+        self.log("cancel", 10.5, item="retried", **call(10.5, "running"))
+        self.event("end", "stale retried")["outcome"] = "retry"
+        self.stall(10, 13)
+
     def attempt_of(self, item: str) -> dict:
         return next(row for row in self.tables["rowlock_attempt"] if row["job_id"] == self.rows[item]["id"])
 
@@ -277,12 +283,15 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "delivery: another schema": lambda e: e.event("start", "plain").update(schema="b"),
     "delivery: another queue": lambda e: e.event("start", "plain").update(queue="b"),
     "delivery: another priority": lambda e: e.rows["plain"].update(priority=1),
+    "timestamps: claimed after the start": lambda e: e.rows["plain"].update(claimed_at=11),
+    "timestamps: finished before the return": lambda e: e.rows["plain"].update(finished_at=19),
     "delays: too early, although run_at agrees": lambda e: e.add("x", "plain.1", 10, 11, at=9, delay=2),
     "delays: before its run_at": lambda e: e.add("x", "plain.1", 10, 11, run_at=11),
     "delays: too late": lambda e: e.add("x", "plain.1", 10, 11, delay=2),
     "priorities: overtaken": lambda e: e.event("start", "patient").update(at=9),
     "slots: one too many": lambda e: e.add("x", "plain.1", 10, 11, queue="one"),
     "retries: no backoff": lambda e: e.event("start", "retried").update(at=11.5),
+    "retries: due too early, but started late": lambda e: e.event("start", "retried").update(run_at=11.5),
     "retries: too long a backoff": lambda e: e.event("start", "retried").update(run_at=14),
     "retries: after Dead": lambda e: e.event("end", "stale retried").update(outcome="dead"),
     "retries: a snooze is counted": lambda e: e.event("end", "stale retried").update(outcome="snooze"),
@@ -342,6 +351,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "batches: no callback": lambda e: e.delete("callback"),
     "batches: two callbacks": lambda e: e.duplicate("callback"),
     "batches: an early callback": lambda e: e.rows["member"].update(finished_at=12.5),
+    "batches: early, although the tables agree": lambda e: e.event("end", "member").update(at=12.5),
     "batches: wrong counts": lambda e: e.event("start", "callback")["counts"].update(dead=1),
     "schedules: twice": lambda e: e.duplicate("all20"),
     "schedules: a gap": lambda e: e.delete("all20"),
@@ -359,6 +369,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "cancel: the job stays": lambda e: e.rows["cancelled"].update(state="succeeded"),
     "cancel: it starts": lambda e: e.execute("x", "cancelled", 10, 11),
     "cancel: it isn't stopped": lambda e: e.execute("x", "cancelled", 8, 14),
+    "cancel: retried on a stalled worker": lambda e: e.retry_despite_cancel(),
     "requeue: the attempts stay": lambda e: e.event("start", "replayed").update(attempt=2),
     "pause: a job starts": lambda e: e.event("start", "paused").update(at=8),
     "results: another value": lambda e: e.event("result", "result").update(answer="stale result"),
@@ -372,7 +383,8 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "retention: a row isn't archived": lambda e: e.tables["chaos_old_receipt"].clear(),
     "queue_tables: a failed row is lost": lambda e: e.tables["chaos_dead_mail"].clear(),
     "queue_tables: too many attempts": lambda e: e.execute("x", "poison", 13, 14, attempt=2, outcome="fail"),
-    "queue_tables: out of order": lambda e: e.event("start", "second").update(at=10.5),
+    "fifo: out of order": lambda e: e.event("start", "second").update(at=10.5),
+    "fifo: a later transaction overtakes": lambda e: e.add("x", "chaos_fifo", 9, 10, at=7, account=1),
     "liveness: a worker exited": lambda e: e.log("failure", 20, detail="worker-1 exited"),
 }
 

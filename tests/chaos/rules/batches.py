@@ -22,6 +22,9 @@ def batches(h: History) -> Cases:
         late = [job.id for job in members if (job.finished_at or math.inf) > enqueued]
         message = f"the callback of batch {request.id} was enqueued before the jobs {late} had ended"
         yield case(not late, message, (request.at, h.local(enqueued)))
+        started = min((each.start for each in h.executions_by_item[callback.id]), default=math.inf)
+        running = [job.id for job in members if (run := h.successful_execution(job)) and run.end > started]
+        yield case(not running, f"the callback of batch {request.id} started before the jobs {running} had returned")
         actual = Counter(job.state for job in members)
         wrong = [each.counts for each in h.executions_by_item[callback.id] if Counter(each.counts) != actual]
         yield case(not wrong, f"the callback of batch {request.id} got {wrong} instead of {dict(actual)}")

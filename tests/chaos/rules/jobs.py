@@ -59,6 +59,19 @@ def delivery(h: History) -> Cases:
             yield case(ran == wanted, f"{label(job)} ran as {ran}, but was enqueued as {wanted}", span_of(each))
 
 
+@rule("succeeded jobs", minimum=100)
+def timestamps(h: History) -> Cases:
+    """The stored times, which other rules rely on, agree with the log"""
+    for item, job in h.committed_jobs():
+        # The run backdates retained jobs. A debounced job has the time of its first call.
+        if item.name not in {"retained", "debounced"} and (run := h.successful_execution(job)):
+            created, claimed, finished = map(h.local, (job.created_at, job.claimed_at, job.finished_at))
+            times = {"requested": item.request.at, "created": created, "claimed": claimed}
+            times |= {"started": run.start, "returned": run.end, "finished": finished}
+            wrong = [f"{b} before it was {a}" for a, b in pairwise(times) if times[b] < times[a] - h.clock_error]
+            yield case(not wrong, f"{label(job)} was {' and '.join(wrong)}", span_of(run))
+
+
 @rule("rolled-back requests")
 def rollback(h: History) -> Cases:
     """No rolled-back job ran"""
@@ -115,9 +128,11 @@ def retries(h: History) -> Cases:
     for item, job in h.committed_jobs():
         if job.state == "succeeded" and not h.requeues[item.id] and h.failed_attempts[job.id]:
             yield from _attempt_count(h, job)
-        if not item.name.startswith("retry.") or h.was_interrupted(job) or h.requeues[item.id]:
+        if not item.name.startswith("retry.") or h.requeues[item.id]:
             continue
-        base, cap = h.declared(job.job)["backoff"]
+        yield from _due_after_backoff(h, job)
+        if h.was_interrupted(job):
+            continue
         for first, second in pairwise(h.executions_by_job[job.id]):
             where = f"{label(job)}, after {first.outcome} in attempt {first.attempt},"
             if first.outcome not in {"fail", "retry", "snooze"}:
@@ -125,7 +140,7 @@ def retries(h: History) -> Cases:
                 continue
             counted = second.attempt == first.attempt + (first.outcome != "snooze")
             yield case(counted, f"{where} ran attempt {second.attempt}")
-            wait = min(cap, base * 2 ** (first.attempt - 1)) if first.outcome == "fail" else h.setup.wait
+            wait = _backoff(h, job, first.attempt) if first.outcome == "fail" else h.setup.wait
             shortest = wait * (0.9 if first.outcome == "fail" else 1) - 0.02  # jitter
             waited, span = second.start - first.end, (first.start, second.start)
             yield case(waited >= shortest, f"{where} waited {waited:.3f} s instead of {wait}", span)
@@ -135,6 +150,22 @@ def retries(h: History) -> Cases:
                     yield case(
                         first.outcome == "snooze" or stored <= wait + 0.1, f"{where} was due after {stored:.3f} s"
                     )
+
+
+def _backoff(h: History, job: Row, attempt: int) -> float:
+    base, cap = h.declared(job.job)["backoff"]
+    return min(cap, base * 2 ** (attempt - 1))
+
+
+def _due_after_backoff(h: History, job: Row) -> Cases:
+    """Judge the `run_at` that a retry saw. On a busy machine, a retry that is due too early still starts late."""
+    for row in (each for each in h.failed_attempts[job.id] if each.outcome == "failed"):
+        failed = h.execution_of(job, row.attempt, row.worker)
+        retry = next((each for each in h.executions_by_job[job.id] if each.attempt > row.attempt), None)
+        if failed and failed.outcome == "fail" and retry:
+            wait, due = _backoff(h, job, row.attempt), h.local(retry.run_at) - failed.end
+            message = f"{label(job)} was due {due:.3f} s after attempt {row.attempt} had failed, instead of {wait}"
+            yield case(due >= 0.9 * wait - h.clock_error, message)
 
 
 def _attempt_count(h: History, job: Row) -> Cases:
@@ -216,4 +247,16 @@ def liveness(h: History) -> Cases:
     yield case(h.committed_items, "no job was committed, so the run proves nothing", (h.setup.at, h.drain.at))
 
 
-RULES = (completion, delivery, rollback, delays, priorities, slots, retries, timeouts, expiry, transactional_effects)
+RULES = (
+    completion,
+    delivery,
+    timestamps,
+    rollback,
+    delays,
+    priorities,
+    slots,
+    retries,
+    timeouts,
+    expiry,
+    transactional_effects,
+)

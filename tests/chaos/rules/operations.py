@@ -15,6 +15,11 @@ def cancel(h: History) -> Cases:
             # A handler may complete its work before the request reaches it.
             allowed = {"cancelled"} if call.answer == "cancelled" else {"cancelled", "succeeded"}
             yield case(job.state in allowed, f"{label(job)} is {job.state} after it was cancelled", span)
+            # No stall excuses this: the request was stored before the handler asked for a retry.
+            if any(each.outcome == "retry" and each.end > call.answered for each in runs) and not h.was_interrupted(
+                job
+            ):
+                yield case(len(runs) == 1, f"{label(job)} was retried after it was cancelled")
             for each in runs:
                 if not h.causes.of(each.worker, call.sent, max(call.answered, each.end or each.start)):
                     late = (each.end or each.start) - call.answered
@@ -45,7 +50,8 @@ def pause(h: History) -> Cases:
             # A claim that was frozen halfway may not know of the pause.
             runs = [each for each in h.executions_by_item[item.id] if each.start < gate.end]
             started = any(not h.causes.of(each.worker, gate.start, each.start) for each in runs)
-            yield case(not started, f"{item.id} ({item.name}) started while {gate.name}", (gate.start, gate.end))
+            span = (gate.start, gate.end) if started or not runs else None  # an excused start has tested nothing
+            yield case(not started, f"{item.id} ({item.name}) started while {gate.name}", span)
 
 
 @rule("answers", minimum=3, under_fault=1)

@@ -12,7 +12,7 @@ from chaos.rules.base import Cases, case, rule
 
 @rule("committed rows", minimum=20)
 def queue_tables(h: History) -> Cases:
-    """Every row was done or moved to its dead letter, in order where that was asked for"""
+    """Every row was done or moved to its dead letter"""
     dead = group(h.tables["chaos_dead_mail"], lambda row: row.item)
     for item in (each for each in h.committed_items if each.request.kind == "rows"):
         table, runs, where = (
@@ -32,8 +32,6 @@ def queue_tables(h: History) -> Cases:
         else:
             done = [row.processed_at is not None for row in rows]
             yield case(done == [True] and returned, f"{where}: done {done}, handler returned: {returned}", span)
-    for name in (name for name, table in h.setup.queue_tables.items() if table.get("fifo")):
-        yield from _order(h, name)
 
 
 def _attempts(h: History, item: Row, table: dict[str, Any], *, is_dead: bool) -> Cases:
@@ -49,14 +47,21 @@ def _attempts(h: History, item: Row, table: dict[str, Any], *, is_dead: bool) ->
             yield case(waited > 0.9 * h.setup.wait - 0.02, f"{where} was retried after only {waited:.3f} s")
 
 
-def _order(h: History, name: str) -> Cases:
-    """Compare the rows of one transaction, which became visible together."""
-    rows = [(h.items[row.item], row) for row in sorted(h.tables[name], key=lambda row: row.id)]
-    for pairs in group(rows, lambda each: (each[0].request.id, each[0].account)).values():
-        for first, second in pairwise(item.id for item, _ in pairs):
-            done = min((each.end for each in h.executions_by_item[first] if each.returned), default=math.inf)
-            overtook = any(each.start < done for each in h.executions_by_item[second])
-            yield case(not overtook, f"row {second} of {name} started before row {first} was done")
+@rule("rows that waited behind a row that failed", minimum=3, under_fault=1)
+def fifo(h: History) -> Cases:
+    """No row overtook an earlier row of its group"""
+    for name in (name for name, table in h.setup.queue_tables.items() if table.get("fifo")):
+        items = (h.items[row.item] for row in sorted(h.tables[name], key=lambda row: row.id))
+        groups = group(items, lambda item: item.account).values()
+        for first, second in (pair for each in groups for pair in pairwise(each)):
+            if first.request is not second.request and first.request.end > second.request.at:
+                continue  # the second row may have been committed first
+            runs = h.executions_by_item[first.id]
+            done = min((each.end for each in runs if each.returned), default=math.inf)
+            overtook = any(each.start < done for each in h.executions_by_item[second.id])
+            waited = len(runs) > 1 and second.request.end < runs[-1].start
+            message = f"row {second.id} of {name} started before row {first.id} was done"
+            yield case(not overtook, message, (runs[0].start, done) if waited else None)
 
 
-RULES = (queue_tables,)
+RULES = (queue_tables, fifo)
