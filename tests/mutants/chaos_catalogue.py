@@ -126,9 +126,9 @@ BUGS += [
         "batch: dead members are counted as cancelled",
         Change(
             BATCHES,
-            "    then = enqueue(conn, db, ended)\n",
-            "    ended = BatchEnded(id, ended.succeeded, 0, ended.dead + ended.cancelled, ended.purged)\n"
-            "    then = enqueue(conn, db, ended)\n",
+            "(*ENDED, PURGED)))\n",
+            "(*ENDED, PURGED)))\n"
+            "    ended = BatchEnded(id, ended.succeeded, 0, ended.dead + ended.cancelled, ended.purged)\n",
         ),
     ),
     bug(
