@@ -15,7 +15,7 @@ from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import django_backends, idle, notify, pages, schedules, snapshot
+from bench import django_backends, idle, notify, pages, schedules, snapshot, steps
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
 from bench.places import Place, persistent_place, place
@@ -152,6 +152,14 @@ def _schedules(here: Place, options: argparse.Namespace, results: Results) -> No
         results.add(here.kind, "schedules", {}, cost, text)
 
 
+def _steps(here: Place, options: argparse.Namespace, results: Results) -> None:
+    for library in steps.available(here):
+        if not results.has(here.kind, "steps", {"library": library}):
+            cost = steps.measure(here.kind, library, options.singles, options.rounds)
+            text = "   ".join(f"{figure} {value:,.2f}" for figure, value in cost.items())
+            results.add(here.kind, "steps", {"library": library}, cost, f"{library:<9}{text}")
+
+
 def _snapshot(here: Place, options: argparse.Namespace, results: Results) -> None:
     if here.kind != "sqlite" and not results.has(here.kind, "snapshot", {}):
         first, last = snapshot.measure(here, options.many)
@@ -218,6 +226,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "memory": _memory,
     "notify": _notify,
     "schedules": _schedules,
+    "steps": _steps,
     "snapshot": _snapshot,
     "pages": _pages,
     "django": _django,

@@ -80,6 +80,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
         ("idle", {}),
         ("memory", {"jobs": 5000}),
         ("schedules", {}),
+        ("steps", {"library": "rowlock"}),
     ]
 
     (tmp_path / "assets").mkdir()
@@ -127,7 +128,7 @@ def test_each_database_is_within_ten_times_the_bounds(tmp_path: Path, kind: str)
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
-    parts = {"everyday", "idle", "memory", "schedules", "pages"}
+    parts = {"everyday", "idle", "memory", "schedules", "steps", "pages"}
     parts |= {"postgresql": {"notify", "snapshot"}, "mariadb": {"snapshot"}}.get(kind, set())
     assert {row["part"] for row in found} == parts
     within_ten_times_the_bounds(found)
