@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from chaos.history import History
-from chaos.rules import batches, jobs, keys, limits, operations, ownership, queue_tables, retention, schedules
+from chaos.rules import batches, jobs, keys, limits, operations, ownership, queue_tables, retention, schedules, steps
 from chaos.rules.base import Rule
 
-TOPICS = (jobs, ownership, limits, keys, batches, schedules, operations, retention, queue_tables)
+TOPICS = (jobs, ownership, limits, keys, batches, steps, schedules, operations, retention, queue_tables)
 RULES = (*(rule for topic in TOPICS for rule in topic.RULES), jobs.liveness)
 
 

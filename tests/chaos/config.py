@@ -26,6 +26,7 @@ QUEUES = {
     "processes": 1,
     "ordered": 1,
     "paused": 4,
+    "steps": 4,
 }
 LIMITS = {
     "concurrency": {"concurrency": 3},

@@ -101,12 +101,17 @@ class History:
 
         rows = sorted(tables["rowlock_job"], key=lambda row: row["id"])
         self.jobs = {row["id"]: _job(row) for row in rows}
+        self.results = {row.job_id: json.loads(row.value) for row in self.tables["rowlock_result"]}
+        # Jobs with steps, and the jobs that they enqueue, have a rule of their own.
+        of_steps = {id: self.jobs.pop(id) for id, job in list(self.jobs.items()) if job.job.startswith("steps.")}
+        self.step_jobs_by_item = group(of_steps.values(), lambda job: job.item)
+        for name in ("rowlock_attempt", "rowlock_result"):
+            self.tables[name] = [row for row in self.tables[name] if row.job_id not in of_steps]
         self.jobs_by_item = group(self.jobs.values(), lambda job: job.item)
         self.jobs_by_name = group(self.jobs.values(), lambda job: job.job)
         self.rows_by_item = group((row for name in queue_tables for row in self.tables[name]), lambda row: row.item)
         self.effects_by_item = group(self.tables["chaos_effect"], lambda row: row.item)
         self.failed_attempts = group(self.tables["rowlock_attempt"], lambda row: row.job_id)
-        self.results = {row.job_id: json.loads(row.value) for row in self.tables["rowlock_result"]}
         renewals = sorted(tuple(lease) for each in self.events["renewals"] for lease in each.leases)
         self._renewed_until = {(id, claimed_at): until for id, claimed_at, until in renewals}
 

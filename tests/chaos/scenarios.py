@@ -101,6 +101,13 @@ def debounce(p: Producer) -> None:
         time.sleep(gap)
 
 
+def steps(p: Producer) -> None:
+    """Start a job with steps. It enqueues its children, and the jobs that signal it."""
+    item = next(p.ids)
+    p.log.write("order", item=item, **_call(p.app.declared_jobs["steps.order"].enqueue, item))
+    time.sleep(0.7)
+
+
 def run_time_schedule(p: Producer) -> None:
     """Create a schedule that is due every second. Replace it, pause it, resume it and delete it."""
     name, schedules, job = next(p.ids), p.app.schedules, p.app.declared_jobs["run_time"]
@@ -159,4 +166,4 @@ def retention(p: Producer) -> None:
 
 OF_THE_OPERATOR = (cancel, replay, pause, run_time_schedule, results, retention)
 """These bypass the network's faults. A delayed call could otherwise arrive after the one that undoes it."""
-OF_PRODUCERS = (debounce,)
+OF_PRODUCERS = (debounce, steps)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from chaos import handlers, tables, witness
+from chaos import handlers, steps, tables, witness
 from chaos.config import LEASE, LIMITS, PLAIN_JOBS, QUEUE_TABLES, QUEUES, SCHEDULES, WAIT, Config
 from chaos.handlers import awork, work
 from rowlock import AdvisoryLock, App, Archive, Backoff, Every, Lease, Lifecycle, QueueTable, Retention, RowLock
@@ -48,6 +48,9 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
         when = "* * * * *" if name == "schedule.cron" else Every(schedule["period"])
         declare(name, handlers.tick, schedule=when, catch_up=schedule["catch_up"], overlap=schedule["overlap"])
     declare("run_time", handlers.run_time_tick)
+    declare("steps.order", steps.order, keep_result=WEEK, queue="steps")
+    declare("steps.part", steps.part, keep_result=WEEK, queue="steps")
+    declare("steps.sender", steps.sender, queue="steps")
 
     lease = config.transaction_lease
     in_transaction = {"transactional": True, "queue": "transactional", "lease": lease, "timeout": _timeout(config)}

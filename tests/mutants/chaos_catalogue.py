@@ -71,6 +71,18 @@ BUGS: list[Mutant] = [
             "self._discard(burst.rows)",
         ),
     ),
+    bug(
+        "steps: a repeated signal is delivered twice",
+        Change(f"{FEATURES}/steps/sql.py", "AND t.status = 'taken'))", "AND t.status = 'never'))"),
+    ),
+    bug(
+        "steps: a saved step is forgotten when its job wakes up",
+        Change(
+            f"{FEATURES}/steps/sql.py",
+            "    return Saved(steps, {row.batch",
+            "    steps.pop('call', None)\n    return Saved(steps, {row.batch",
+        ),
+    ),
 ]
 
 # These were chosen from the docs and the source, by somebody who hadn't read the workload or the checker.

@@ -79,6 +79,7 @@ class Evidence:
         self._batches_and_schedules()
         self._operations()
         self._rows()
+        self._steps()
 
     def _jobs(self) -> None:
         self.add("plain", "plain.1", 10, 20)
@@ -166,6 +167,18 @@ class Evidence:
         self.add("poison", "chaos_mail", 10, 11)
         self.event("end", "poison")["outcome"] = "fail"
         self.tables["chaos_dead_mail"].append(self.tables["chaos_mail"].pop())
+
+    def _steps(self) -> None:
+        self.log("order", 9, id="order", item="order", **call(9))
+        for number, name in enumerate(("order", "sender", "sender", "part", "part", "part")):
+            row = {"id": 500 + number, "job": f"steps.{name}", "payload": '{"item": "order"}', "state": "succeeded"}
+            self.insert("rowlock_job", **row, created_at=9, finished_at=14)
+        self.insert("rowlock_result", job_id=500, value=json.dumps(["v", "0", "1", "2", "early", "late"]))
+        self.insert("chaos_effect", execution="booked", item="order")
+        self.log("step_call", 10, item="order", attempt_start=9.5)
+        self.log("step_result", 11, item="order", value="v")
+        self.log("step_sleep", 12, item="order")
+        self.log("step_awake", 13, item="order")
 
     def log(self, event: str, at: float, **fields: Any) -> None:
         self.events.append({"event": event, "at": at, **fields})
@@ -353,6 +366,14 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "batches: an early callback": lambda e: e.rows["member"].update(finished_at=12.5),
     "batches: early, although the tables agree": lambda e: e.event("end", "member").update(at=12.5),
     "batches: wrong counts": lambda e: e.event("start", "callback")["counts"].update(dead=1),
+    "steps: a job is missing": lambda e: e.log("order", 9, item="x", **call(9)),
+    "steps: a child is stuck": lambda e: e.tables["rowlock_job"][-1].update(state="pending"),
+    "steps: two sets of children": lambda e: e.insert("rowlock_job", **e.tables["rowlock_job"][-1] | {"id": 999}),
+    "steps: a saved step runs again": lambda e: e.log("step_call", 13, item="order", attempt_start=12),
+    "steps: a stale value": lambda e: e.log("step_result", 13, item="order", value="w"),
+    "steps: a transaction commits twice": lambda e: e.insert("chaos_effect", execution="x", item="order"),
+    "steps: a wrong result": lambda e: e.tables["rowlock_result"][-1].update(value='["v", "early", "early"]'),
+    "steps: a short sleep": lambda e: e.event("step_awake", None).update(at=12.5),
     "schedules: twice": lambda e: e.duplicate("all20"),
     "schedules: a gap": lambda e: e.delete("all20"),
     "schedules: stopped": lambda e: e.delete("latest30"),
