@@ -24,11 +24,12 @@ from rowlock.cli.logs import TextFormatter
 from rowlock.errors import DatabaseError, NotFound, SettingsError, StartRefused, WrongDatabase
 from rowlock.testing import TestApp
 from rowlock.worker.claim import slot_pool
+from rowlock.worker.claim.producer import THROTTLED_S
 from rowlock.worker.process.endpoint.backlog import Backlog
 from support.cli import commands
 from support.databases import Database
 from support.visitor import Visitor, by_name
-from support.waiting import BOUND, wait_until, wait_until_async
+from support.waiting import BOUND, wait_until, wait_until_async, work_for
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V3: SQLite has no schemas")
 POSTGRESQL = pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
@@ -267,6 +268,25 @@ def test_one_listener_wakes_each_schema(make_app: MakeApp, database: Database) -
         for name in "ab":
             record.using(schema=name).enqueue()
             wait_until(lambda name=name: name in seen)
+
+
+# contract: V4
+@POSTGRESQL
+def test_a_notified_schema_is_not_idle(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rowlock.worker.schema_group.IDLE_BUDGET", 0.0001)  # idle schemas pause for over 15 minutes
+    app, attempts = make_app(job={"poll_ms": 50}), list[int]()
+
+    @app.job(name="flaky", backoff=0.1)
+    async def flaky(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        if ctx.attempt == 1:
+            await work_for(2 * THROTTLED_S)  # outlast the poll that follows a notification
+            raise ConnectionError
+
+    with app.worker_thread():
+        wait_until(lambda: app.health()["loops"]["claim:default@default.a"]["beat"])
+        flaky.using(schema="a").enqueue()
+        wait_until(lambda: attempts == [1, 2])
 
 
 # contract: V4

@@ -147,6 +147,7 @@ class DatabaseWorker:
                 claimer if writer is None else WriterClaimer(slots, claimer, writer),
                 claiming,
                 poll_s=self._group.idle_poll_s(db),
+                active_poll_s=poll_s,
                 jobs=source,
             )
             if writer is not None:

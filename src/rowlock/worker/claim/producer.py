@@ -53,7 +53,8 @@ class Producer(Service):
     """Keeps the slots of one queue busy, until it is stopped.
 
     `jobs` is the source of a job queue, and None for a queue table. Set `excludes` if a running record can block
-    others from being claimed. The producer then polls whenever one finishes.
+    others from being claimed. The producer then polls whenever one finishes. `active_poll_s` is the poll interval
+    just after work, if `poll_s` is the longer one of an idle tenant schema.
     """
 
     max_idle_pause_s = 0.0  # `poll_s` is already scaled for idle schemas, and a longer pause would delay due jobs
@@ -65,6 +66,7 @@ class Producer(Service):
         health: ServiceHealth,
         *,
         poll_s: float,
+        active_poll_s: float | None = None,
         jobs: JobLeases | None = None,
         excludes: bool = False,
     ) -> None:
@@ -72,6 +74,7 @@ class Producer(Service):
         self.slots = slots
         self.claimer = claimer
         self._poll_s = poll_s
+        self._active_poll_s = active_poll_s or poll_s
         self._jobs = jobs
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
@@ -81,7 +84,7 @@ class Producer(Service):
         """Whether `call` was invoked since the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
-        """When work last came without a notification. Polls are frequent for a while after that."""
+        """When work last came. Polls are frequent for a while after that."""
         self._notified = False
         """Whether a notification has arrived since the last claim began."""
         self._in_burst = False
@@ -162,8 +165,9 @@ class Producer(Service):
         self.call()
 
     def _note_work(self, *, notified: bool) -> None:
-        if not notified:
-            self._worked_at = monotonic()
+        # Notified work needs no quick polls. Backdate it, so that the pauses start at the active interval.
+        age_s = 2 * self._active_poll_s if notified else 0.0
+        self._worked_at = max(self._worked_at, monotonic() - age_s)
         self._limiter.note_activity()
 
     def on_capacity(self) -> None:
