@@ -184,3 +184,15 @@ async def test_services_poll_for_themselves_if_the_statement_fails(make: Callabl
         await wait_until_async(lambda: program.app.health()["loops"]["debouncer"]["failures"])
         web.note.enqueue("plain")
         await wait_until_async(lambda: program.ran)
+
+
+@pytest.mark.databases("sqlite", reason="S7: about the worker")
+async def test_the_poller_never_postpones_an_announcement(
+    make: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: S7
+    monkeypatch.setattr("rowlock.worker.maintenance.announcer.DEPLOY_S", 0.0)
+    program = make(poll_ms=60_000)
+    async with program.worker():
+        await program.until_idle()
+        [announcer] = (each for each in program.services() if each.health.beat.name == "announcer")
+        assert announcer.probe() is None

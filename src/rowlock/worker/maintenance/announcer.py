@@ -112,8 +112,9 @@ class Announcer(Service):
         return min(self._pause_s, POLL_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
 
     def probe(self) -> Probe | None:
-        """Return the query for pending jobs, unless it is nearly time to announce."""
-        return None if monotonic() + POLL_S >= self._announced_at + self._announce_s else any_pending(self.db)
+        """Return the query for pending jobs, unless the next announcement is due within one pause."""
+        left_s = self._announced_at + self._announce_s - monotonic()
+        return None if left_s <= self._scaled_s(self._interval_s) else any_pending(self.db)
 
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry
