@@ -407,6 +407,53 @@ def test_parallel_steps_finish_before_the_attempt_ends(shop: Shop) -> None:  # c
 
 
 @only_logic
+def test_a_parallel_branch_does_not_save_a_failure_that_nobody_caught(shop: Shop) -> None:  # contract: U5, U12
+    begun, failed = asyncio.Event(), asyncio.Event()
+
+    async def work(what: str) -> None:
+        if what == "a":
+            await begun.wait()
+            if shop.broken:
+                failed.set()
+                raise Dead("no")
+        elif what == "b":
+            begun.set()
+            await failed.wait()
+        shop.calls.append(what)
+
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        async def branch() -> None:
+            await ctx.astep("b", work, "b")
+            await ctx.astep("c", work, "c")
+
+        await asyncio.gather(ctx.astep("a", work, "a"), branch())
+
+    shop.broken, id = {1}, order.enqueue().id
+    assert (shop.run(id), list(shop.t.steps(id))) == ("dead", ["b"])
+    shop.broken = set()
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), sorted(shop.calls)) == ("succeeded", ["a", "b", "c"])
+
+
+@only_logic
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_step_that_fails_at_once_is_not_saved_by_its_neighbour(shop: Shop, is_first: bool) -> None:  # contract: U5
+    async def work(what: str) -> None:
+        if what == "a":
+            raise Dead("no")
+
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        if not is_first:
+            await ctx.astep("first", work, "first")
+        await asyncio.gather(ctx.astep("a", work, "a"), ctx.astep("b", work, "b"))
+
+    assert shop.run(id := order.enqueue().id) == "dead"
+    assert set(shop.t.steps(id)) - {"first"} == {"b"}
+
+
+@only_logic
 def test_debounce_dedupe_and_schedules_treat_a_sleeping_job_as_active(shop: Shop) -> None:  # contract: U7
     t = shop.t
 
@@ -510,6 +557,21 @@ def test_a_replayed_job_gets_its_signal_or_waits_anew(shop: Shop) -> None:  # co
     assert shop.run(late) == "dead"
     t.jobs.replay(late)
     assert shop.run(late) == "pending"
+
+
+def test_a_cancelled_job_that_is_restarted_does_not_finish_its_old_wait(shop: Shop) -> None:  # contract: U12
+    @shop.job()
+    def order(ctx: Context, what: str) -> None:
+        ctx.step("a", shop.note, what)
+        ctx.sleep("s", "1d") if what == "sleep" else ctx.wait_signal("w", approval, timeout="1d")
+
+    ids = [order.enqueue("sleep").id, order.enqueue("signal").id, order.using(delay="1d").enqueue("delayed").id]
+    shop.t.drain()
+    for id in ids:
+        shop.t.jobs.cancel(id)
+        shop.t.jobs.replay(id, restart=True)
+    shop.t.drain()
+    assert sorted(shop.calls) == ["signal", "signal", "sleep", "sleep"]
 
 
 @pytest.mark.parametrize("is_control", [False, True])
@@ -644,6 +706,35 @@ def test_a_replay_of_a_parent_replays_only_its_failed_children(shop: Shop) -> No
     shop.broken = set()
     shop.t.jobs.replay(id)
     assert (shop.run(id), shop.calls, shop.count("rowlock_job")) == ("succeeded", [1, 3, 2], 4)
+
+
+@only_logic
+def test_a_replay_also_waits_again_if_the_parent_died_of_its_own_error(shop: Shop) -> None:  # contract: U11
+    @shop.job()
+    def order(ctx: Context) -> None:
+        try:
+            ctx.child("c", shop.day.prepare(1))
+        except StepFailed as error:
+            raise LookupError from error
+
+    shop.broken, id = {1}, order.enqueue().id
+    assert shop.run(id) == "pending"
+    shop.broken = set()
+    assert (shop.run(id), shop.calls) == ("dead", [])
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), shop.calls) == ("succeeded", [1])
+
+
+@only_logic
+def test_a_job_that_catches_a_failure_and_succeeds_no_longer_waits(shop: Shop) -> None:  # contract: U5, U14
+    @shop.job(keep_result="1h")
+    def order(ctx: Context, has_child: bool) -> int | None:
+        with suppress(StepFailed):
+            ctx.child("w", shop.day.prepare(1)) if has_child else ctx.wait_signal("w", approval, timeout=1)
+        return 1 if has_child else None
+
+    shop.broken, ids = {1}, [order.enqueue(each).id for each in (True, False)]
+    assert [(shop.run(id, 2), shop.t.steps(id)["w"].status) for id in ids] == [("succeeded", "failed")] * 2
 
 
 def test_cancel_and_replay_go_down_the_tree(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: U11

@@ -36,7 +36,7 @@ class StepsFeature(Feature):
 
     @override
     def after_restart(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        sql.delete_of(conn, db, job_ids)
+        sql.restart(conn, db, job_ids)
 
     @override
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:

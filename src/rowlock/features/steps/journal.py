@@ -67,6 +67,7 @@ class Journal:
 
     def find(self, name: str, kind: StepKind) -> Operation[Checkpoint | None]:
         """Return the saved step with this name. If work remains for it, check first that the attempt may go on."""
+        caught = list(self.failures)  # the handler hasn't seen those that parallel steps add from now on
         steps = yield from self._load()
         saved = steps.get(name)
         if saved is not None and saved.kind is not kind and not {saved.kind, kind} <= _CALLS:
@@ -74,7 +75,7 @@ class Journal:
         if saved is None and len(steps) >= MAX_STEPS:
             raise StepError(f"step {name!r}: a job has at most {MAX_STEPS:,} steps; go on in another job")
         if saved is None or saved.status not in {StepStatus.DONE, StepStatus.FAILED}:
-            yield from self._go_on()
+            yield from self._go_on(caught)
         return saved
 
     def _load(self) -> Operation[dict[str, Checkpoint]]:
@@ -90,8 +91,8 @@ class Journal:
                 self._bytes = sum(len(step.value.encode()) for step in saved.steps.values())
         return self._steps
 
-    def _go_on(self) -> Operation[None]:
-        for failure in list(self.failures):
+    def _go_on(self, caught: list[Failure]) -> Operation[None]:
+        for failure in caught:
             yield from self.save(failure.if_caught)
             if failure in self.failures:  # a parallel step may have saved it, too
                 self.failures.remove(failure)

@@ -31,7 +31,7 @@ from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus
 from rowlock.features.steps.waits import Waiting
 from rowlock.model.error_text import error_class, safe_summary
 from rowlock.model.job import Job
-from rowlock.model.outcomes import Dead
+from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.payload.codec import WireType
 from rowlock.model.settlement import is_outcome, is_retried
 from rowlock.model.steps import NAME_BYTES, Wait
@@ -86,6 +86,7 @@ class StepRunner:
             codec = _codec_of(name, function, is_async=True)
             if (step := await self._arun(partial(self._journal.find, name, StepKind.STEP))) is None:
                 step = self._journal.new(name, StepKind.STEP, StepStatus.DONE)
+                await asyncio.sleep(0)  # let the other steps of a `gather` begin before this one can fail
                 with self._calling(step):
                     value = _unless_outcome(await _awaited(function(*args, **kwargs)))
                 step = self._with_result(step, codec, value)
@@ -143,10 +144,10 @@ class StepRunner:
     @contextmanager
     def _taking(self, name: str, *, alone: bool, is_async: bool) -> Generator[None]:
         journal = self._journal
-        if self._has_ended:
-            raise StepError(f"step {shown(name)} was taken after the handler had ended")
         if journal.leaving is not None:
             raise Leave
+        if self._has_ended:
+            raise StepError(f"step {shown(name)} was taken after the handler had ended")
         try:
             with self._lock:
                 self._check(name, alone=alone, is_async=is_async)
@@ -274,22 +275,26 @@ class StepRunner:
 
     async def aend(self, value: Any, error: BaseException | None) -> Any:
         """`end` for async code. It first lets parallel steps finish."""
-        try:
-            _raise_interruption(error)
-            while self._active:
-                self._idle = asyncio.Event()
-                await self._idle.wait()
-        finally:
-            self._has_ended = True
+        self._has_ended = True  # first, or a parallel branch's next step would save the failure as caught
+        _raise_interruption(error)
+        while self._active:
+            self._idle = asyncio.Event()
+            await self._idle.wait()
         for step in self._ended_waits(value, error):
             await self._arun(partial(self._journal.save, step))
         return self._result(value, error)
 
     def _ended_waits(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
-        """Return the rows of the failed waits with which the job dies."""
-        if self._journal.leaving is not None or not (isinstance(error, StepFailed | Dead) or isinstance(value, Dead)):
+        """Return the rows of the failed waits with which the job succeeds or dies. They must not stay waiting."""
+        waits = [(each.if_caught, each.if_fatal) for each in self._journal.failures if each.if_fatal is not None]
+        if not waits or self._journal.leaving is not None:
             return []
-        return [each.if_fatal for each in self._journal.failures if each.if_fatal is not None]
+        end = value if error is None else error
+        if end is None or isinstance(end, Ack | Drop):
+            return [caught for caught, _ in waits]
+        if isinstance(end, StepFailed | Dead) or (isinstance(error, Exception) and self._is_final(error)):
+            return [fatal for _, fatal in waits]
+        return []
 
     def _result(self, value: Any, error: BaseException | None) -> Any:
         journal = self._journal

@@ -15,6 +15,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import LeaseLost, StepError
 from rowlock.features.steps.rows import ROW_FORMAT, Checkpoint, StepKind, StepStatus
 from rowlock.model.batched import batched
+from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
@@ -150,6 +151,15 @@ def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     sleeping = [_s.kind == StepKind.SLEEP.value, _s.status == StepStatus.WAITING.value]
     if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *sleeping)).scalars().all():
         conn.execute(schema.step.update().where(_s.job_id.in_(found), *sleeping).values(until=database_now(conn, db)))
+
+
+def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Delete the steps and signals of these replayed jobs, and make those due that were cancelled during a wait."""
+    waiting = select(_s.job_id).where(_s.job_id.in_(ids), _s.status == StepStatus.WAITING.value)
+    if found := conn.execute(waiting).scalars().all():
+        statement = db.dialect.update_jobs("run_at = :now", sorted(set(found)), State.PENDING)
+        conn.execute(uncached(statement), {"now": db.dialect.to_db(database_now(conn, db))})
+    delete_of(conn, db, ids)
 
 
 def delete_of(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
