@@ -310,20 +310,21 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
 
     for priority in (1, 2, 3):
         later.enqueue_many([later.using(delay=timedelta(days=1), priority=priority).prepare()] * 50)
+    # MySQL and MariaDB need up to one read for each priority that has only future jobs.
+    reads = 3 + 1 if database.dialect in {"mariadb", "mysql"} else 1
     async with live.worker():
         with all_statements(database) as sent:
             await wait_until_async(lambda: len(sent) > 60)
-            # The services' first rounds write, and can come late. A poll that wrote would show in every window.
+            # The services' first rounds can come late. A poll that wrote, or read more, would show in every window.
             for _ in range(10):
                 sent.clear()
                 begun = asyncio.get_running_loop().time()
                 await wait_until_async(lambda: len(sent) >= 40)
                 polls = (asyncio.get_running_loop().time() - begun) / 0.015
-                if not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", each) for each in sent):
+                writes = any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", each) for each in sent)
+                if not writes and len(sent) <= reads * polls + 10:
                     break
     assert not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", statement) for statement in sent)
-    # MySQL and MariaDB need up to one read for each priority that has only future jobs.
-    reads = 3 + 1 if database.dialect in {"mariadb", "mysql"} else 1
     assert len(sent) <= reads * polls + 10
 
 

@@ -202,7 +202,7 @@ class Model:
         if self.active(record.job, record.key) is not None:
             return "taken"
         record.attempt, record.handed_back, record.finished = attempt, handed_back, None
-        self._wait(record, self.now, category)
+        self._wait(record, max(self.now, record.due) if record.state == "cancelled" else self.now, category)
         self.asked.discard(id_)
         return "done"
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from rowlock.model.settlement import State
 from rowlock.model.suspects import Admit
 from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
@@ -19,7 +18,7 @@ TABLES = ROOT / "docs" / "tables.md"
 
 def test_the_statements_on_the_page_are_those_of_the_code() -> None:
     dialect, now = PostgreSQL(), "clock_timestamp()"
-    success = settle._Kind(State.SUCCEEDED, False, False, False, False, False)
+    success = settle._SUCCEEDED
     extend = f"lease_expires_at = {dialect.plus_ms('{now}', '{lease_ms}')}"
     assert re.findall(r"```sql\n(.*?)\n```", PAGE.read_text(), re.DOTALL) == [
         sql.claim("statement_timestamp()", Admit.ONE).strip(),

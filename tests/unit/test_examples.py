@@ -49,7 +49,7 @@ def start(name: str, folder: Path, **environment: str) -> subprocess.Popen[str]:
 
 def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> None:
     # contract: C1, C6, L8, Q11
-    assert list(SAYS) == PROGRAMS
+    assert sorted(SAYS) == PROGRAMS
     on_a_server = (
         {} if dialect == "sqlite" else {"DATABASE_URL": database.sync_url.render_as_string(hide_password=False)}
     )

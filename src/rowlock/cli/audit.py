@@ -20,6 +20,7 @@ Actions = Literal[
     "cancel",
     "run_now",
     "rerun",
+    "signal",
     "pause",
     "resume",
     "accept",

@@ -638,8 +638,8 @@ class Job(ConfiguredJob[P, H]):
         """
         return self._versions.decode(fingerprint, payload, self._encode_upgraded)
 
-    def _encode_upgraded(self, value: object) -> str:
-        if isinstance(value, Call) and value.job is self and value.placeholder is None:
+    def _encode_upgraded(self, value: Any) -> str:
+        if value.__class__ is Call and value.job is self and value.placeholder is None:
             return value.request.payload
         args = (value,) if self._parameters.names or value is not None else ()
         return self._parameters.encode(self._parameters.bind(args, {}))
@@ -740,3 +740,9 @@ class Job(ConfiguredJob[P, H]):
                 f"call app.include(jobs), or name the module in App(include=[…]), and import the application"
             )
         return app
+
+
+def as_call(value: Any) -> Call | None:
+    """Return a prepared call as it is, a job as its call without arguments, and None for any other value."""
+    call: Any = value.prepare() if issubclass(value.__class__, ConfiguredJob) else value
+    return call if issubclass(call.__class__, Call) else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -34,10 +34,12 @@ from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionS
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
-from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.lease_length import LEASE_MARGIN, given_lease, lease_of, must_cover_timeout
 from rowlock.worker.monitoring.error_log import log
+
+if TYPE_CHECKING:
+    from rowlock.worker.attempts.running_job import RunningJob
 
 
 class JobHandler(HandlerSpec):

@@ -17,7 +17,7 @@ from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback, Parent
 from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call, ConfiguredJob
+from rowlock.model.job import Call, as_call
 from rowlock.model.limits import fill
 from rowlock.store import schema
 from rowlock.store.jobs.insert import Insertion, check_stored
@@ -46,9 +46,9 @@ class _Callback(msgspec.Struct):
 
 def callback_of(then: object) -> Call:
     """Return the `then` of a batch as a call. Raises EnqueueValueError."""
-    call = then.prepare() if isinstance(then, ConfiguredJob) else then
-    if not isinstance(call, Call):
-        raise EnqueueValueError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
+    call = as_call(then)
+    if call is None:
+        raise EnqueueValueError(f"app.batch: then is a {type(then).__name__}; give a job, or job.prepare(…)")
     if call.request.key is not None or call.request.batch is not None:
         raise EnqueueValueError(
             f"app.batch: the callback {call.job.name!r} is enqueued exactly once, after the batch, so it can't have a "

@@ -11,7 +11,7 @@ import msgspec
 
 from rowlock.errors import EnqueueValueError
 from rowlock.model.calls import shared_connection
-from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.job import Call, Job, as_call
 from rowlock.model.payload.fingerprint import without_marks
 
 _UNSUPPORTED = ("run_at", "delay", "batch", "debounce", "debounce_max")
@@ -29,9 +29,9 @@ decode_call = msgspec.json.Decoder(StoredCall).decode
 
 def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str) -> Call:
     """Return a prepared call, or a job without arguments, as a call that can recur. Raises `EnqueueValueError`."""
-    call = given.prepare() if isinstance(given, ConfiguredJob) else given
-    if not isinstance(call, Call):
-        raise EnqueueValueError(f"{where}: call is a {type(call).__name__}; give a job, or job.prepare(…)")
+    call = as_call(given)
+    if call is None:
+        raise EnqueueValueError(f"{where}: call is a {type(given).__name__}; give a job, or job.prepare(…)")
     shared_connection([call], jobs, None, False, who=where)
     for option, value in call.options.items():
         if option in _UNSUPPORTED and value is not None:

@@ -179,7 +179,7 @@ SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
 
 def _in_cycles(parents: list[Any]) -> list[Any]:
     """Return the parents that wait for themselves, through other parents."""
-    waits_for: dict[int, int | None] = {row.id: row.waits_for for row in parents}
+    waits_for: Mapping[int, int | None] = {row.id: row.waits_for for row in parents}
     while len(rest := {id: child for id, child in waits_for.items() if child in waits_for}) < len(waits_for):
         waits_for = rest
     children = set(waits_for.values())

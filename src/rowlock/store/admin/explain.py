@@ -151,9 +151,9 @@ def _pending(
     unknown = [] if here else _unknown(record, versions, announced and now - announced, unknown_ms)
     if record.run_at > now:
         # After a failed attempt, the job waits for its retry instead.
-        waits = () if record.attempt else (each.explain_wait(conn, record.id, now) for each in db.features)
-        if wait := next(filter(None, waits), None):
-            return _Answer(Reason.IN_STEP, [wait[0], *unknown], dict(wait[1]))
+        for feature in () if record.attempt else db.features:
+            if wait := feature.explain_wait(conn, record.id, now):
+                return _Answer(Reason.IN_STEP, [wait[0], *unknown], dict(wait[1]))
         summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"
         clauses = [summary, *_after_failure(db, record), *unknown]
         return _Answer(Reason.NOT_DUE, clauses, {"until": record.run_at, **_failure(record)})

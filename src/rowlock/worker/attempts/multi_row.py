@@ -108,7 +108,7 @@ class MultiRowAttempt(Attempt):
 
     # --- for a transactional handler ------------------------------------------------------------------------
 
-    def join(self, transaction: HandlerTransaction) -> None:
+    def join(self, transaction: HandlerTransaction | None) -> None:
         """Share the transaction with the handler and all members, so that losing any claim can abort it."""
         super().join(transaction)
         for member in self.members:
