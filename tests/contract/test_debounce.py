@@ -166,7 +166,13 @@ async def test_the_successor_of_a_settled_job_does_not_wait_for_its_page(
     live, runs, release = Live(app_factory, database), list[str](), Signal()
     next_rows = sql.next_rows
     monkeypatch.setattr(sql, "SUCCESSORS_PAGE", 1)
-    monkeypatch.setattr(sql, "next_rows", lambda conn, db, offset, _: next_rows(conn, db, offset))  # the first page
+    polls: list[list[Any]] = []
+
+    def first_page(conn: sa.Connection, db: Any, offset: int, _after: int) -> list[Any]:
+        polls.append(next_rows(conn, db, offset))
+        return polls[-1]
+
+    monkeypatch.setattr(sql, "next_rows", first_page)
 
     @live.jobs.job(**THRICE)
     async def reindex(version: str) -> Retry | None:
@@ -184,6 +190,8 @@ async def test_the_successor_of_a_settled_job_does_not_wait_for_its_page(
             await wait_until_async(lambda key=key: key in runs)
             await reindex.using(key=key, debounce=0.01).aenqueue("successor")
         await wait_until_async(lambda: live.app.databases["default"].run(successors) == 2)
+        polls.clear()
+        await wait_until_async(lambda: len(polls) > 2)  # the debouncer has noticed that there is more than a page
         release.set()
         await wait_until_async(lambda: "successor" in runs)
 

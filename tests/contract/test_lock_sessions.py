@@ -139,12 +139,15 @@ async def test_a_lost_session_stops_the_handler_and_drops_its_result(
             wait_until(lambda: ctx.stopping)
             told.append(ctx.stop_reason)
 
+    def sessions() -> set[int]:
+        return set(locks(database, work.keys) if form == "advisory" else transactions(database))
+
     work.serve(workers=1, transactional="transactional" in kind)(task if "async" in kind else thread)
     [one] = work.add()
     async with live.worker():
         await signals["started"].wait_async()
-        session, *_ = locks(database, work.keys) if form == "advisory" else transactions(database)
-        terminate(database, [session])
+        held = await wait_until_async(lambda: len(found := sessions()) == 1 and found)  # services write, too
+        terminate(database, held)
         await wait_until_async(lambda: told, 5)
         await wait_until_async(lambda: not work.pending(), 10, lambda: str(work.end(one)))
         await nothing_held(database, work)

@@ -86,10 +86,10 @@ def write_in_transaction(conn: Connection, db: Database, requests: Requests) -> 
 
 
 def _check_expiry(db: Database, requests: Requests) -> None:
-    now = db.clock.host_now()
     for job, of_job in requests.items():
         for request in of_job:
-            request.check_expiry(job.name, now)
+            if request.expires is not None:  # the host's clock only refuses a call; it never sets a stored time
+                request.check_expiry(job.name, db.clock.host_now())
 
 
 def _join_unchecked(db: Database, requests: Requests) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
