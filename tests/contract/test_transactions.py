@@ -189,8 +189,12 @@ def test_rowlock_ends_and_changes_nothing_on_the_callers_connection(app: App, pi
         for key in (None, "a", "a", "b"):
             ping.using(conn, key=key).enqueue()
         ping.enqueue_many([None, ping.using(key="a").prepare(), ping.using(key="c").prepare()], connection=conn)
-        mine = [statement for statement in sent if not re.match(r"\s*(SELECT|INSERT|SAVEPOINT|RELEASE)", statement)]
+        mine = [
+            statement for statement in sent if not re.match(r"\s*(WITH|SELECT|INSERT|SAVEPOINT|RELEASE)", statement)
+        ]
         assert mine == []
+        # On PostgreSQL, a setting of Rowlock's own counts the transaction's key locks.
+        assert set(re.findall(r"set_config\('(.*?)'", "".join(sent))) <= {"rowlock.keys"}
         assert conn.in_transaction()
         conn.rollback()
     assert counts(engine) == (0, 0)

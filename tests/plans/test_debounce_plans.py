@@ -27,7 +27,8 @@ def test_polls_and_merges_do_not_read_all_waiting_jobs(app: App, ping: Any) -> N
         expire = measure(conn, lambda: expiry.cancel_expired(conn, db))
         merge = measure(conn, lambda: Merge(conn, db, database_now(conn, db)).run([sql.key_hash("7")]))
     assert (len(poll.answer), len(merge.answer.merged)) == (sql.PAGE, 1)
-    assert poll.rows <= 2 * sql.PAGE, poll.plans
+    # MariaDB counts the page again when it reads the derived table, and a few rows for the empty page of successors.
+    assert poll.rows <= 2 * sql.PAGE + 5, poll.plans
     assert expire.rows <= 2 * expiry.PAGE, expire.plans
     assert merge.rows <= 50, merge.plans
 
