@@ -60,9 +60,11 @@ async def opened(target: Any, **options: Any) -> Any:
 
 
 async def test_the_frequent_statements_skip_sqlalchemys_execution(
-    app: App, ping: Any, table: JobTable, executed: list[str]
+    app: App, ping: Any, table: JobTable, executed: list[str], citus_mode: str | None
 ) -> None:
     # contract: C7
+    if citus_mode:
+        pytest.skip("Citus has statements of its own, which go through SQLAlchemy")
     db, source, (first, second, third) = table.db, table.source(), table.running(3)
     pending = table.add(2)
     await db.aread(peek, source)
