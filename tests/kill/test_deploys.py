@@ -111,5 +111,5 @@ def test_a_deploy_and_rollback_cost_no_job_or_attempt(kill_kit: Any, dialect: st
     wait_until(lambda: "3 blocked jobs can run again" in again.stderr, what=lambda: again.stderr)
     release = v2.run("jobs", "replay", "--runnable", f"{v2.name}:app", "--yes")
     assert release.wait() == 0
-    assert "3 jobs replay --runnabled" in release.stderr
+    assert "3 jobs replayed" in release.stderr
     wait_for_success(v2, left)

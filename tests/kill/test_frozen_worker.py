@@ -72,8 +72,8 @@ def test_a_worker_that_froze_past_its_leases_changes_nothing(
     stopped = kit.start()
     kit.wait_for("start", 7)
     stopped.pause()
-    monkeypatch.setenv("LONG_LEASES", "1")  # seven starting workers must not cost each other their leases
-    others = [kit.start() for _ in range(7)]  # a process runs one record at a time whose last attempt didn't end
+    monkeypatch.setenv("LONG_LEASES", "1")  # a stall must not cost the second worker its leases, too
+    others = [kit.start()]  # after a first lost lease, the jobs restart together
     kit.wait_for("second", 7, timeout=60)
     held = {row.id: (row.state, row.attempt, row.token) for row in table.rows()}
     assert {(state, attempt) for state, attempt, _ in held.values()} == {("running", 2)}
