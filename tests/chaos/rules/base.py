@@ -1,4 +1,4 @@
-"""What rules are made of."""
+"""The parts that all rules share."""
 
 from __future__ import annotations
 

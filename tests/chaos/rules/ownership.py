@@ -1,4 +1,4 @@
-"""Who holds a job, and why it ran again."""
+"""Rules about the owner of a job, and the causes of repeated runs."""
 
 from __future__ import annotations
 
