@@ -1,34 +1,52 @@
-# Every target sets up its own .venv first; a fresh clone needs only make and Python 3.11 or newer.
-#   make test       each feature on SQLite, and the core tests on the servers, too; under three minutes
-#   make test-all   everything on every database, and real workers that are killed
-#   make test-mysql   everything but the slowest on MySQL
-#   make test-citus   the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
-#   make test-clusters  fail-overs of Patroni, Galera and MySQL group replication; needs micromamba
-#   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
-#   make test-django  the newest Django, and Django's own task tests; needs micromamba
-#   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
-#   make check      formatting, lint, types, layers       make fmt        formats the code
-#   make lock       updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
-#   make demo       two workers, one of which is killed; INPUT=path names a folder of Markdown
-#   make mutants    mutation tests: removes each ownership check in a copy, and shows which test fails
-#                   ARGS=--chaos plants bugs instead, and shows which rule of `make chaos` finds each
-#   make chaos      a mixed workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
-#   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
-#   make bench      compares with other libraries         ARGS="…" is passed to pytest, the demo or the bench
+# A fresh clone needs only make and Python 3.11 or newer. Each target installs what it needs.
+define HELP
+make demo      two workers, one of which is killed; INPUT=path names a folder of Markdown
+make test      the main tests, in under three minutes; SUITE=all runs everything, SUITE=list shows the others
+make check     formatting, lint, types and layers
+make fmt       formats the code
+make docs      the documentation as a site, in site/
+make chaos     a workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
+make mutants   removes each ownership check in a copy, and shows which test fails; ARGS=--chaos plants bugs instead
+make bench     compares with other libraries
+make pictures  takes the dashboard's screenshots; needs Chromium
+make lock      updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
+
+ARGS="…" is passed to the tool. `make venv` only installs the development tools, and `make clean` removes them.
+endef
+
+define SUITES
+SUITE=main              each feature on SQLite, and the core tests on the servers, too; the default
+SUITE=all               everything on every database
+SUITE=rest              what `main` leaves out, except kill tests, slow tests and MySQL's repeats of MariaDB's
+SUITE=kill              real workers that are killed
+SUITE=mysql             everything but the slowest on MySQL
+SUITE=citus             the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
+SUITE=citus-statements  the core tests with Citus's statements, on plain PostgreSQL
+These need micromamba:
+SUITE=lowest            the core tests with the lowest allowed dependencies
+SUITE=matrix            the oldest and newest Python, PostgreSQL, MySQL and dependencies; LEGS="…" picks some
+SUITE=django            the newest Django, and Django's own task tests
+SUITE=clusters          fail-overs of Patroni, Galera and MySQL group replication; CLUSTERS=galera picks one
+
+WORKERS=4 sets how many processes share the tests, a file each. WORKERS=0 is for a debugger.
+endef
 
 VENV := .venv
 BIN := $(VENV)/bin
+STAMP := $(VENV)/.installed
+SUITE := main
 WORKERS ?= 3
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
-STAMP := $(VENV)/.installed
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv lock test test-rest test-kill test-lowest test-django test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
+.PHONY: help demo test check fmt docs chaos mutants bench pictures lock venv clean
 .DEFAULT_GOAL := help
 
 help:
-	@sed -n 's/^#   //p' Makefile
+	@:$(info $(HELP))
+
+# --- environments: .venv has the development tools, and each one in .venvs has what one target needs ---
 
 venv: $(STAMP)
 
@@ -36,43 +54,86 @@ $(STAMP): pyproject.toml requirements-dev.txt .ci/venv
 	@bash .ci/venv $(VENV)
 	@touch $@
 
-lock:
+PACKAGES_demo = --editable .
+PACKAGES_demo-web = --editable '.[web]'
+PACKAGES_docs = zensical==0.1.6 mkdocstrings-python==2.0.11 ruff
+
+.venvs/%/.installed: pyproject.toml requirements-dev.txt .ci/venv Makefile
+	@bash .ci/venv $(@D) $(PACKAGES_$*)
+	@touch $@
+
+lock: $(STAMP)
 	$(BIN)/uv pip compile --quiet pyproject.toml --extra dev --extra dev-compiled --universal --python-version 3.11 \
 		--no-annotate --custom-compile-command "make lock" --output-file requirements-dev.txt $(ARGS)
 
-test: $(STAMP)
+clean:
+	rm -rf $(VENV) .venvs dist site .cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache
+
+# --- tests ---
+
+test: suite-$(SUITE)
+
+suite-list:
+	@:$(info $(SUITES))
+
+suite-%:
+	$(error There is no SUITE=$*. `make test SUITE=list` shows the suites)
+
+suite-main: $(STAMP)
 	$(PYTEST) -m "not slow and not rest" --ignore tests/kill --ignore tests/races --ignore tests/plans $(ARGS)
 
-# CI also runs these: the remaining tests except the slowest, in two parts, and `core` with the lowest allowed dependencies.
-test-rest: WORKERS = 4
-test-rest: $(STAMP)
-	$(PYTEST) -m "rest and not slow and not mysql_twin" --ignore tests/kill $(ARGS)
-
-test-kill: $(STAMP)
-	$(PYTEST) -m "not slow and not mysql_twin" tests/kill $(ARGS)
-
-test-lowest: $(STAMP)
-	LEGS=lowest WORKERS=$(WORKERS) .ci/matrix -m "core and not slow" $(ARGS)
-
-test-django: $(STAMP)
-	WORKERS=$(WORKERS) .ci/django $(ARGS)
-
-test-mysql: $(STAMP)
-	CI=true $(PYTEST) -m "mysql and not slow" $(ARGS)
-
-.PHONY: test-citus test-citus-statements
-test-citus: $(STAMP)
-	$(PYTEST) --citus=cluster -m "core and postgresql and not slow" $(ARGS)
-
-test-citus-statements: $(STAMP)
-	$(PYTEST) --citus=statements -m "core and postgresql" tests/contract tests/races $(ARGS)
-
-test-matrix: $(STAMP)
-	LEGS="$(LEGS)" WORKERS=$(WORKERS) .ci/matrix $(ARGS)
-
-test-all: $(STAMP)
+suite-all: $(STAMP)
 	$(PYTEST) $(ARGS)
 
+suite-rest: WORKERS = 4
+suite-rest: $(STAMP)
+	$(PYTEST) -m "rest and not slow and not mysql_twin" --ignore tests/kill $(ARGS)
+
+suite-kill: $(STAMP)
+	$(PYTEST) -m "not slow and not mysql_twin" tests/kill $(ARGS)
+
+suite-mysql: $(STAMP)
+	CI=true $(PYTEST) -m "mysql and not slow" $(ARGS)
+
+suite-citus: $(STAMP)
+	$(PYTEST) --citus=cluster -m "core and postgresql and not slow" $(ARGS)
+
+suite-citus-statements: $(STAMP)
+	$(PYTEST) --citus=statements -m "core and postgresql" tests/contract tests/races $(ARGS)
+
+suite-lowest: $(STAMP)
+	LEGS=lowest WORKERS=$(WORKERS) .ci/matrix -m "core and not slow" $(ARGS)
+
+suite-matrix: $(STAMP)
+	LEGS="$(LEGS)" WORKERS=$(WORKERS) .ci/matrix $(ARGS)
+
+suite-django: $(STAMP)
+	WORKERS=$(WORKERS) .ci/django $(ARGS)
+
+CLUSTERS := patroni galera group-replication
+# The three kinds of fault take turns, so at least five of eight replace the primary.
+suite-clusters: $(STAMP)
+	@failed=; for cluster in $(CLUSTERS); do \
+		$(MAKE) chaos TARGET=$$cluster JOBS=10000 FAULTS=40 ARGS="--target-faults=8 --rate=100 $(ARGS)" || failed="$$failed $$cluster"; \
+	done; test -z "$$failed" || { echo "Failed:$$failed"; exit 1; }
+
+mutants: $(STAMP)
+	@PYTHONPATH=tests $(BIN)/python -m mutants $(ARGS)
+
+# The URL goes through the environment, so that the shell leaves a password alone. Variables with these common names
+# count only on make's command line.
+given = $(if $(filter command line,$(origin $(1))),$(2)$(value $(1)))
+chaos: export ROWLOCK_CHAOS_URL ?= $(call given,URL)
+chaos: $(STAMP)
+	@PYTHONPATH=tests $(BIN)/python -m chaos $(call given,TARGET,--target=) $(call given,SEED,--seed=) \
+		$(call given,DURATION,--duration=) $(call given,JOBS,--jobs=) $(call given,FAULTS,--faults=) $(ARGS)
+
+bench: $(STAMP)
+	$(BIN)/python -m bench $(ARGS)
+
+# --- checks: each is a target, so that `make --keep-going check` runs them all ---
+
+.PHONY: check-format check-lint check-types check-layers
 check: check-format check-lint check-types check-layers
 
 check-format: $(STAMP)
@@ -91,38 +152,15 @@ fmt: $(STAMP)
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-mutants: $(STAMP)
-	@PYTHONPATH=tests $(BIN)/python -m mutants $(ARGS)
+# --- what users get ---
 
-.PHONY: chaos
-# The URL goes through the environment, so that the shell leaves a password alone. Variables with these common names
-# count only on make's command line.
-given = $(if $(filter command line,$(origin $(1))),$(2)$(value $(1)))
-chaos: export ROWLOCK_CHAOS_URL ?= $(call given,URL)
-chaos: $(STAMP)
-	@PYTHONPATH=tests $(BIN)/python -m chaos $(call given,TARGET,--target=) $(call given,SEED,--seed=) \
-		$(call given,DURATION,--duration=) $(call given,JOBS,--jobs=) $(call given,FAULTS,--faults=) $(ARGS)
+WEB = $(if $(filter --web,$(ARGS)),-web)
+ARTICLES = $(if $(INPUT),--input "$(INPUT)",$(if $(WEB),,--input README.md --input docs))
+demo: .venvs/demo$(WEB)/.installed
+	@$(<D)/bin/python -m rowlock demo $(ARTICLES) --output demo-out $(ARGS)
 
-.PHONY: test-clusters
-CLUSTERS := patroni galera group-replication
-# The three kinds of fault take turns, so at least five of eight replace the primary.
-test-clusters: $(STAMP)
-	@failed=; for cluster in $(CLUSTERS); do \
-		$(MAKE) chaos TARGET=$$cluster JOBS=10000 FAULTS=40 ARGS="--target-faults=8 --rate=100 $(ARGS)" || failed="$$failed $$cluster"; \
-	done; test -z "$$failed" || { echo "Failed:$$failed"; exit 1; }
+docs: .venvs/docs/.installed
+	PATH="$(abspath $(<D)/bin):$$PATH" $(<D)/bin/zensical build --clean --strict
 
-demo: $(STAMP)
-	@$(BIN)/python -m rowlock demo $(if $(INPUT),--input "$(INPUT)",--input README.md --input docs) --output demo-out $(ARGS)
-
-docs: $(STAMP)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check zensical==0.1.6 mkdocstrings-python==2.0.11
-	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/zensical build --clean --strict
-
-screenshots: $(STAMP)
+pictures: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m support.shop $(ARGS)
-
-bench: $(STAMP)
-	$(BIN)/python -m bench $(ARGS)
-
-clean:
-	rm -rf $(VENV) site .cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache

@@ -14,7 +14,7 @@ import os
 import shutil
 import tempfile
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
@@ -89,7 +89,7 @@ def citus_mode(pytestconfig: pytest.Config) -> Iterator[str | None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark each test with its database, and as `rest` if only `make test-all` runs it.
+    """Mark each test with its database, and as `rest` if only `make test SUITE=all` runs it.
 
     `rest` covers tests/kill, tests/races, tests/plans, property tests, server tests that aren't marked `core`, and all
     but one variant of each parametrized test in tests/contract.
@@ -398,6 +398,11 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print one line for each reason to skip, and one for each server."""
+    skipped = terminalreporter.stats.get("skipped", [])
+    for reason, count in Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped).most_common():
+        if not any(line.endswith(reason) for line in _told.values()):
+            terminalreporter.write_line(f"{count:4} skipped: {reason}", yellow=True)
     for _, line in sorted(_told.items()):
         loud = line.startswith("NOT")
         terminalreporter.write_line(line, red=loud, bold=loud)

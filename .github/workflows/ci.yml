@@ -46,8 +46,8 @@ jobs:
       - if: matrix.leg == 'all'
         run: bash .ci/run
       - if: matrix.leg == 'clusters'
-        run: ROWLOCK_TEST_MYSQLD="$(.ci/install mysql-server=8.4)/mysqld" make test-clusters
+        run: ROWLOCK_TEST_MYSQLD="$(.ci/install mysql-server=8.4)/mysqld" make test SUITE=clusters
       - if: contains(matrix.leg, '=')
-        run: make test-matrix
+        run: make test SUITE=matrix
         env:
           LEGS: ${{ matrix.leg }}

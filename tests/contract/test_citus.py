@@ -1,4 +1,4 @@
-"""What only a real Citus cluster can show. `make test-citus` runs these."""
+"""What only a real Citus cluster can show. `make test SUITE=citus` runs these."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.urls import plain
 from support.waiting import BOUND, wait_until
 
 pytestmark = [pytest.mark.core, pytest.mark.rest, pytest.mark.databases("postgresql", reason="V5: Citus extends it")]
-CLUSTER = pytest.mark.skipif("config.getoption('citus') != 'cluster'", reason="needs Citus: make test-citus")
+CLUSTER = pytest.mark.skipif("config.getoption('citus') != 'cluster'", reason="needs Citus: make test SUITE=citus")
 
 
 # contract: V5

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-VENV = ROOT / ".venv"
 pytestmark = [pytest.mark.rest, pytest.mark.timeout(400)]
 
 
@@ -30,7 +29,7 @@ def test_a_wheel_works_in_a_new_environment(tmp_path: Path) -> None:
 
 
 def test_the_documentation_is_a_site_without_warnings(tmp_path: Path) -> None:
-    if shutil.which("make") is None or not VENV.exists():
-        pytest.skip("`make docs` works in .venv, and there is none")
+    if shutil.which("make") is None:
+        pytest.skip("needs make")
     run("make", "docs", folder=ROOT)  # fails at a warning
     assert (ROOT / "site" / "getting-started" / "index.html").exists()
