@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 import threading
 from collections import Counter
@@ -15,6 +16,8 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, Dead, Retry
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
+from rowlock.features.queue_tables.sql import due_index
+from rowlock.worker.claim.producer import Producer
 from support.databases import Database
 from support.failures import database_error
 from support.held_work import HELD, Work, locks, terminate, transactions
@@ -157,11 +160,14 @@ async def test_a_lost_session_stops_the_handler_and_drops_its_result(
     assert not [line for line in caplog.messages if "died with them" in line or "could not" in line]
 
 
+@pytest.mark.parametrize("slow_s", [math.inf, 0], ids=["quick claims", "slow claims"])
 @pytest.mark.parametrize("what", ["deadlock", pytest.param("lock wait", marks=slow)])
 async def test_a_deadlock_at_any_statement_loses_and_repeats_no_row(
-    live: Live, form: str, what: str, caplog: pytest.LogCaptureFixture
+    live: Live, form: str, what: str, slow_s: float, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: K2, C4, L6
+    monkeypatch.setattr(due_index, "SLOW_S", slow_s)  # a slow claim is followed by other statements
+    monkeypatch.setattr(Producer, "longest_backoff_s", 0.05)  # a dozen claims fail in a row
     work = Work(live, form)
     runs, seen, ids, mine = Counter[int](), set[str](), list[int](), set[int]()
 
