@@ -184,6 +184,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         if strict:
             loaded = loaded.with_strict()
         self._parts = Parts(loaded, self._configure(url_or_engine, databases, loaded))
+        self._job_defaults: dict[str, int] = {}
+        """The defaults that an adapter has changed in the section `job` of the settings."""
         self._binding = Binding()
         self._open_state = opener(lifespan)
 
@@ -600,6 +602,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             yield
         finally:
             self._parts, self._results = own
+            self._set_job_defaults({})  # an adapter may have set them during the block
 
     def _set_concurrency(self, slots: int) -> None:
         """Apply `rowlock run --concurrency`. Values in the settings take precedence."""
@@ -614,9 +617,10 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
                 settings.origin,
             )
 
-    def _default_settings(self, **defaults: int | None) -> None:
-        """Change defaults of the section `job`. A value that the settings or the command line give stays."""
-        if (settings := self.settings.with_job_defaults(defaults)) is not self.settings:
+    def _set_job_defaults(self, more: Mapping[str, int]) -> None:
+        """Add defaults for the section `job`, and apply all. A value of the settings or the command line stays."""
+        self._job_defaults.update(more)
+        if (settings := self.settings.with_job_defaults(self._job_defaults)) is not self.settings:
             self._parts = replace(self._parts, settings=settings)
         self._declared.settings = settings.job
 

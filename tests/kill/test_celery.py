@@ -218,7 +218,7 @@ from rowlock.celery import move
 move.PING_S = 0.1
 enqueue = app.enqueue_many
 app.enqueue_many = lambda calls: enqueue(calls)[0].id == 7 and os.kill(os.getpid(), 9)
-app._hooks.celery_adapter.move({url!r}, (), lambda *_: None)
+celery.rowlock.move({url!r}, (), lambda *_: None)
 """
     assert kit._add([sys.executable, "-c", dies], None, fork=False).wait(60) == -9
     again = kit.run("celery", "move", url, f"{kit.name}:app")
@@ -242,7 +242,7 @@ def test_a_message_that_a_killed_worker_held_moves_to_its_queue(shop, broker, mo
         video(producer.channel).get()
         producer.channel.qos._delivered.clear()  # a killed worker hands nothing back
     monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
-    assert tasks.app._hooks.celery_adapter.move(url, (), lambda *_: None) == {"moved": 1}
+    assert tasks.celery.rowlock.move(url, (), lambda *_: None) == {"moved": 1}
     assert [job.queue for job in tasks.app.jobs.list().items] == [queue]
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import rowlock
-from rowlock import App, Context, JobGroup, otel, public, sentry, testing, types
+from rowlock import App, Context, JobGroup, adapters, otel, public, sentry, testing, types
 from rowlock.flask import Rowlock
 from rowlock.worker.process.signals import Signals
 
@@ -39,6 +39,10 @@ PUBLIC = {
     """,
     "rowlock.testing": """
         EnqueuedJob Failure KitError KitValueError TestApp assert_idempotent context fault
+    """,
+    "rowlock.adapters": """
+        declare_task import_in_handler_processes interrupt_after is_handler_process joined_connection set_defaults
+        undeclare
     """,
     "App": """
         astatus status
@@ -64,10 +68,33 @@ PUBLIC = {
 
 def test_the_public_names_and_members_are_these() -> None:
     app = App("sqlite:///unused.db", max_attempts=1, timeout=1)
-    found = {module.__name__: set(module.__all__) for module in (rowlock, types, testing)}
+    found = {module.__name__: set(module.__all__) for module in (rowlock, types, testing, adapters)}
     for value in (app, JobGroup(), app.declare("job")):
         found[type(value).__name__] = {name for name in dir(value) if name[0] != "_"}
     assert found == {owner: set(names.split()) for owner, names in PUBLIC.items()}
+
+
+def test_the_celery_adapter_uses_only_public_names() -> None:
+    # contract: Y6
+    public_modules = ("rowlock", "rowlock.adapters", "rowlock.django", "rowlock.errors", "rowlock.types")
+    of_others = {"_context", "_fixups", "_get_backend", "_lookup", "_pool", "_producer_pool"}  # Celery's and kombu's
+    of_others |= {"_get_running_loop", "_replace", "_set_task_join_will_block"}
+    nodes = [
+        node for path in (ROOT / "src/rowlock/celery").glob("*.py") for node in ast.walk(ast.parse(path.read_bytes()))
+    ]
+    imported = {each.name for node in nodes if isinstance(node, ast.Import) for each in node.names}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom):
+            imported |= {f"{node.module}.{each.name}" for each in node.names}
+    allowed = {*public_modules, *(f"rowlock.errors.{name}" for name in vars(rowlock.errors))}
+    allowed |= {f"{module.__name__}.{name}" for module in (rowlock, adapters, types) for name in module.__all__}
+    assert {name for name in imported if re.match(r"rowlock\b(?!\.celery\b)", name)} <= allowed
+    private = {
+        node.attr
+        for node in nodes
+        if isinstance(node, ast.Attribute) and re.match(r"_[a-z]", node.attr) and ast.unparse(node.value) != "self"
+    }
+    assert private <= {*of_others, "_app", "_connect"}  # the last two are the adapter's own
 
 
 def test_help_shows_the_methods_that_declare() -> None:
@@ -89,7 +116,7 @@ def test_the_reference_has_every_name_of_the_package() -> None:
 def documented() -> Iterator[tuple[Any, str]]:
     """Yield each function of the reference with its docstring. An async form also gets that of its sync form."""
     hidden = "|".join(re.findall(r'- "!(.*)"', (ROOT / "mkdocs.yml").read_text(encoding="utf-8")))
-    values = [getattr(module, name) for module in (rowlock, types, testing) for name in module.__all__]
+    values = [getattr(module, name) for module in (rowlock, types, testing, adapters) for name in module.__all__]
     for value in (*values, Rowlock, otel.instrument, sentry.instrument):
         if inspect.isfunction(value):
             yield value, value.__doc__ or ""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rowlock import adapters
 from rowlock.celery.adapter import Adapter
-from rowlock.model.source_location import caller, site_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -32,4 +32,6 @@ def attach(celery: Celery, app: App | None = None) -> None:
         DeclarationError: An argument has a wrong type, `celery` is attached to another application already, or this
             version of Celery isn't supported.
     """
-    Adapter.attach(celery, app, site_of(caller()).module)
+    Adapter.attach(celery, app)
+    if app is not None:
+        adapters.import_in_handler_processes(app, stacklevel=2)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from celery import Celery
 
 import rowlock
 import rowlock.django
+from rowlock import adapters
 from rowlock.celery import checks, results, transport
 from rowlock.celery.control import Control
 from rowlock.celery.lifecycle import Lifecycle
@@ -17,8 +19,16 @@ from rowlock.celery.move import move
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.runner import Runner
-from rowlock.celery.task_jobs import TaskJobs
+from rowlock.celery.task_jobs import DAY_S, TaskJobs
 from rowlock.errors import DeclarationError
+
+_by_app: WeakValueDictionary[int, Adapter] = WeakValueDictionary()
+"""The adapters by the id of their application. Each lives as long as its application, whose hooks refer to it."""
+
+
+def adapter_of(app: rowlock.App) -> Adapter | None:
+    """Return the adapter that is connected to this application, if any."""
+    return _by_app.get(id(app))
 
 
 class Adapter:
@@ -33,7 +43,7 @@ class Adapter:
         self._app = app
 
     @classmethod
-    def attach(cls, celery: Any, app: Any, module: str) -> None:
+    def attach(cls, celery: Any, app: Any) -> None:
         """Check the arguments of `rowlock.celery.attach`, and change the Celery application."""
         if not isinstance(celery, Celery):
             raise DeclarationError(f"attach: {celery!r} isn't a Celery application; write attach(celery, app)")
@@ -47,13 +57,12 @@ class Adapter:
         adapter = cls(celery, app)
         if app is None:
             rowlock.django.configure(adapter._connect)
-        elif (earlier := app._hooks.celery_adapter) and earlier.celery.main == celery.main:  # a factory runs again
+        elif (earlier := adapter_of(app)) and earlier.celery.main == celery.main:  # a factory runs again
             adapter = earlier
             adapter.celery = celery
             adapter.jobs.switch_to(celery)
         else:
             adapter._connect(app)  # noqa: SLF001
-            app._hooks.modules.append(module)
         vars(celery)["rowlock"] = adapter
         transport.install(celery, lambda: adapter.connected().publisher)
         results.install(celery, lambda: adapter.connected().publisher)
@@ -69,11 +78,12 @@ class Adapter:
         return self
 
     def _connect(self, app: rowlock.App) -> None:
-        if earlier := app._hooks.celery_adapter:
+        if earlier := adapter_of(app):
             raise DeclarationError(
                 f"attach: {app!r} has the Celery application {earlier.celery.main!r} already; each needs an App "
                 f"of its own"
             )
+        adapters.set_defaults(app, timeout_max_ms=DAY_S * 1000)
         self.jobs = TaskJobs(self.celery, app, self._run)
         self.publisher = Publisher(self.jobs, is_django=self._app is None)
         self.revocations = Revocations(self.jobs, self.publisher)
@@ -82,7 +92,7 @@ class Adapter:
         app.on_load(lifecycle.load)
         app.around_worker(lifecycle.around_worker)
         self.move = partial(move, self.publisher)
-        app._hooks.celery_adapter = self
+        _by_app[id(app)] = self
 
     def _run(self, ctx: rowlock.Context, stored: Stored) -> object:
         return self._runner.run(ctx, stored)

@@ -14,11 +14,11 @@ from celery import _state, signals
 from celery.app import trace
 from celery.utils.log import task_logger
 
+from rowlock.adapters import is_handler_process
 from rowlock.celery import checks
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import TaskJobs, pool_name
 from rowlock.celery.worker_view import WorkerView, hostname
-from rowlock.worker.this_process import is_handler_process
 
 WATCH_S = 1.0
 log = logging.getLogger("rowlock")

@@ -12,6 +12,7 @@ from celery.backends.base import DisabledBackend
 from kombu.utils.functional import maybe_list
 
 from rowlock import Job, JobRecord, Snooze, State
+from rowlock.adapters import joined_connection
 from rowlock.celery.message import Stored
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.task_jobs import TaskJobs
@@ -111,7 +112,7 @@ class Revocations:
 
     def _connection(self) -> Any:
         """Return the connection that an enqueue would join. Django's is joined without being named."""
-        return self.jobs.app._joined(self.declare()[1], None, False)
+        return joined_connection(self.jobs.app, self.declare()[1])
 
     def _cancel_uncommitted(self, task_id: str) -> bool:
         if (job := self._publisher.uncommitted(task_id)) is None:

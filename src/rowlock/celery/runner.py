@@ -16,15 +16,15 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore as IgnoreTask
 from celery.exceptions import Reject, SoftTimeLimitExceeded, WorkerLostError
 
+import rowlock.django
 from rowlock import Context, Dead, Drop, Outcome, Snooze
+from rowlock.adapters import interrupt_after, is_handler_process
 from rowlock.celery.message import Stored
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.celery.worker_view import WorkerView, hostname
 from rowlock.errors import DatabaseUnavailable, HandlerKilled
-from rowlock.worker.handler_processes.interrupt import interrupt_after
-from rowlock.worker.this_process import is_handler_process
 
 OUTAGE_S = 1.0
 """The pause of a task that couldn't start, because the database didn't answer."""
@@ -168,9 +168,7 @@ class Runner:
             return ctx.session().begin_nested()
         from django.db import transaction
 
-        from rowlock.django.config import get_config
-
-        return transaction.atomic(using=get_config().database_alias())
+        return transaction.atomic(using=rowlock.django.database_alias())
 
 
 def _info(error: Exception) -> Any:

@@ -9,21 +9,15 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import wraps
-from types import FunctionType
 from typing import Any
 
 from celery.utils.time import rate
 
-from rowlock import App, Context, Job
+from rowlock import App, Context, Job, adapters
 from rowlock.celery.message import Stored
 from rowlock.errors import DeclarationError, EnqueueValueError
-from rowlock.model.job_options import job_name
-from rowlock.model.payload.parameters import Parameters
-from rowlock.model.signature import read_parameters
-from rowlock.model.source_location import Site, site_of_function
 
 DAY_S = 86_400
-LEASE_S = 60
 MAX_STARTS = 10
 """How often a task with `acks_late` starts at most. It ends a task that kills its worker each time."""
 SPARE_ATTEMPTS = 2
@@ -84,7 +78,6 @@ class TaskJobs:
         return name in self._jobs
 
     def __getitem__(self, name: str) -> TaskJob:
-        self.apply_defaults()
         if (own := self._jobs.get(name)) is not None and own.task is not None:
             return own
         task = self.celery.tasks.get(name)  # outside of the lock, because Celery takes its own to finalize
@@ -107,13 +100,10 @@ class TaskJobs:
         """Whether tasks run in handler processes, as with Celery's default pool."""
         return pool_name(self.celery) in ("prefork", "processes")
 
-    def apply_defaults(self) -> None:
-        """Give the application Celery's concurrency and room for long tasks, unless its settings say otherwise."""
-        slots = 1 if pool_name(self.celery) == "solo" else self.celery.conf.worker_concurrency
-        self.app._default_settings(timeout_max_ms=DAY_S * 1000, workers=slots and min(int(slots), 256))  # noqa: SLF001
-
     def declare_all(self) -> None:
-        """Declare the jobs of all registered tasks, and the queues that the configuration names."""
+        """Declare the jobs of all registered tasks, and the concurrency and the queues that the configuration names."""
+        slots = 1 if pool_name(self.celery) == "solo" else self.celery.conf.worker_concurrency
+        adapters.set_defaults(self.app, workers=min(int(slots), 256) if slots else None)
         for name in list(self.celery.tasks):
             _ = self[name]
         entries = (self.celery.conf.beat_schedule or {}).values()
@@ -142,12 +132,10 @@ class TaskJobs:
     def _forget(self, name: str) -> None:
         own = self._jobs.pop(name)
         rate_limits = [name] if own.job.limit and "limit" not in own.options else []
-        self.app._group._jobs.remove(own.job)  # noqa: SLF001
-        self.app._declared.reconfigure(self.app.settings.job, [own.job], rate_limits)  # noqa: SLF001
+        adapters.undeclare(self.app, own.job, limits=rate_limits)
 
     def _declare_name(self, name: str) -> TaskJob:
-        options = {"max_attempts": MAX_STARTS + SPARE_ATTEMPTS, "timeout": self.timeout_s(None)}
-        job = self._add_job(name, None, site_of_function(task_arguments), **options)
+        job = self._add_job(name, None, max_attempts=MAX_STARTS + SPARE_ATTEMPTS, timeout=self.timeout_s(None))
         return TaskJob(job, None, {}, MAX_STARTS)
 
     def _declare(self, task: Any) -> TaskJob:
@@ -162,7 +150,7 @@ class TaskJobs:
         job = self._add_job(
             task.name,
             handler,
-            _site_of(task),
+            source=_function_of(task),
             queue=self._queue(task),
             max_attempts=max_starts + SPARE_ATTEMPTS,
             timeout=self.timeout_s(task),
@@ -170,20 +158,16 @@ class TaskJobs:
             backoff=0.1,
             count_interruptions=max_starts == 1,
             drop_arguments=options.get("drop_arguments", False),
-            lease=None if transactional or self.app.settings.given("job.lease_ms") else LEASE_S,
             transactional=transactional,
             executor="process" if self.uses_processes and not transactional else "thread",
             limit=self._limit(task, options.get("limit")),
         )
         return TaskJob(job, task, options, max_starts)
 
-    def _add_job(self, name: str, handler: Callable[..., Any] | None, site: Site, **options: Any) -> Job[Any, Any]:
-        """Declare a job as `app.job` does. But messages name the task's place, and `strict` asks for no types."""
-        where = f"task {name!r} ({site})"
-        parameters = Parameters(read_parameters(task_arguments, job=where, names={}), where=where, names={})
-        options["dedupe_for"] = DEDUPE_FOR
-        name = job_name(name, what=f"{where}: name")
-        return self.app._group._add_job(where, name, parameters, options, {}, handler, site, can_be_typed=False)  # noqa: SLF001
+    def _add_job(self, name: str, handler: Callable[..., Any] | None, **options: Any) -> Job[Any, Any]:
+        return adapters.declare_task(
+            self.app, name, handler, signature=task_arguments, dedupe_for=DEDUPE_FOR, **options
+        )
 
     def _queue(self, task: Any) -> str:
         given = {"queue": task.queue} if getattr(task, "queue", None) else {}
@@ -211,10 +195,9 @@ def pool_name(celery: Any) -> str:
     return "threads" if name == "thread" else name
 
 
-def _site_of(task: Any) -> Site:
+def _function_of(task: Any) -> Any:
     function = inspect.unwrap(getattr(task, "_orig_run", task.run))  # `autoretry_for` replaces `run`
-    function = getattr(function, "__func__", function)
-    return site_of_function(function if isinstance(function, FunctionType) else task_arguments)
+    return getattr(function, "__func__", function)
 
 
 def _options_of(task: Any) -> Mapping[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import closing
 from itertools import count
 from typing import Annotated
@@ -43,7 +44,9 @@ def move(
             output.note(f"{number:,} messages so far")
 
     with closing(application(app)) as loaded_app:
-        if (adapter := loaded_app._hooks.celery_adapter) is None:
+        # Only the application imports the adapter, because Celery may not be installed.
+        module = sys.modules.get("rowlock.celery.adapter")
+        if module is None or (adapter := module.adapter_of(loaded_app)) is None:
             raise CommandError("this application has no Celery tasks; call attach(celery, app) where you create them")
         counts = adapter.move(url, queue or (), report)
     output.line(

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from rowlock.django.hooks import configure
+from rowlock.django.hooks import configure, database_alias
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     app: App
 
-__all__ = ["Backend", "app", "configure"]
+__all__ = ["Backend", "app", "configure", "database_alias"]
 
 
 def __getattr__(name: str) -> object:

@@ -1,4 +1,4 @@
-"""Configure the project's application from code that runs before Django's settings are loaded."""
+"""Functions for integrations, which may be imported before Django's settings are loaded."""
 
 from __future__ import annotations
 
@@ -23,6 +23,13 @@ def configure(hook: Callable[[App], object]) -> None:
     _hooks.append(hook)
     for app in _created:
         hook(app)
+
+
+def database_alias() -> str:
+    """Return the alias in `DATABASES` of the database that has Rowlock's tables. Raises `SettingsError`."""
+    from rowlock.django.config import get_config
+
+    return get_config().database_alias()
 
 
 def run_hooks(app: App) -> None:

@@ -492,6 +492,8 @@ class Job(ConfiguredJob[P, H]):
         """The codec of the job's results. None without `keep_result`."""
         self._can_be_typed = True
         """False for Django's and Celery's tasks, which ignore annotations. Strict type and lease rules skip them."""
+        self._keeps_default_lease = False
+        """True for an adapter's job, whose lease on SQLite is `job.lease_ms` however long its timeout is."""
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} ({PurePath(self.file).name}:{self.line})>"

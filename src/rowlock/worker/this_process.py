@@ -20,7 +20,7 @@ def mark_handler_process() -> None:
 
 
 def is_handler_process() -> bool:
-    """Return whether this process only runs handlers for a worker."""
+    """Return whether this process only runs handlers with `executor="process"` for a worker."""
     return _is_handler_process
 
 

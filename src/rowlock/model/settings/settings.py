@@ -198,12 +198,12 @@ class Settings(_Sections, frozen=True, kw_only=True):
         job = msgspec.structs.replace(self.job, workers=slots)
         return msgspec.structs.replace(self, job=job, paths=self.paths | {"job.workers"})
 
-    def with_job_defaults(self, defaults: Mapping[str, int | None]) -> Settings:
+    def with_job_defaults(self, defaults: Mapping[str, int]) -> Settings:
         """Return the settings with other `defaults` in the section `job`, or the same object if nothing changes."""
         changes = {
             name: value
             for name, value in defaults.items()
-            if value not in (None, getattr(self.job, name)) and not self.given(f"job.{name}")
+            if value != getattr(self.job, name) and not self.given(f"job.{name}")
         }
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, **changes)) if changes else self
 

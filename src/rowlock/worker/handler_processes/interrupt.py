@@ -10,9 +10,13 @@ from contextlib import contextmanager
 
 @contextmanager
 def interrupt_after(seconds: float | None, error: Callable[[], Exception]) -> Generator[None]:
-    """Raise `error()` in the block after this time, unless that is None or 0.
+    """Raise an exception in the `with` block after some time. It works on the main thread, as in a handler process.
 
     The signal is SIGUSR1, as in Celery, so that the handler can use SIGALRM itself.
+
+    Args:
+        seconds: The time from the start of the block. None or 0 interrupts nothing.
+        error: A function that returns the exception, such as its class.
     """
     if not seconds:
         yield

@@ -45,8 +45,6 @@ class Hooks:
     )
     on_load: list[Callable[[], object]] = field(default_factory=list[Callable[[], object]])
     around_worker: list[Callable[[], Any]] = field(default_factory=list[Callable[[], Any]])
-    celery_adapter: Any = None
-    """The adapter that `rowlock.celery.attach` has connected to this application, if any."""
     events: dict[str, list[Callable[[Any], object]]] = field(default_factory=dict[str, list[Callable[[Any], object]]])
     schemas: dict[str | None, str] = field(default_factory=dict[str | None, str])
     """Maps a database name such as "default.t7" to the tenant schema in which the listeners of its events run."""

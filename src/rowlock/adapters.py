@@ -1,0 +1,130 @@
+"""Run the tasks of another library as jobs. `rowlock.celery` needs these functions, besides the rest of the API."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection
+from types import FunctionType
+from typing import Any, Unpack, cast
+
+from rowlock.app import App
+from rowlock.connections import Async, Sync
+from rowlock.errors import DeclarationError
+from rowlock.model.job import Job
+from rowlock.model.job_options import DeclareOptions, job_name
+from rowlock.model.payload.parameters import Parameters
+from rowlock.model.settings.settings import Settings
+from rowlock.model.signature import read_parameters
+from rowlock.model.source_location import site_of, site_of_function
+from rowlock.worker.handler_processes.interrupt import interrupt_after
+from rowlock.worker.this_process import is_handler_process
+
+__all__ = [
+    "declare_task",
+    "import_in_handler_processes",
+    "interrupt_after",
+    "is_handler_process",
+    "joined_connection",
+    "set_defaults",
+    "undeclare",
+]
+
+
+def declare_task(
+    app: App,
+    name: str,
+    handler: Callable[..., Any] | None,
+    *,
+    signature: Callable[..., Any],
+    source: Callable[..., Any] | None = None,
+    **options: Unpack[DeclareOptions],
+) -> Job[Any, Any]:
+    """Declare the job that runs a task of another library.
+
+    Unlike with `app.job`, the rules of `App(strict=True)` don't apply. Such tasks often have no time limit. So on
+    SQLite, too, the lease is `job.lease_ms` and is renewed, unless the job is transactional.
+
+    Args:
+        app: The application.
+        name: The job's name, 1..1,024 bytes.
+        handler: The function that runs the task, or None if another program does.
+        signature: A function with the handler's parameters. It is never called.
+        source: The user's function. Messages name its file and line, or else those of `signature`.
+        **options: `DeclareOptions` has them with units and bounds.
+
+    Returns:
+        The `Job`.
+
+    Raises:
+        DeclarationError: An option is invalid, a parameter's type can't be stored, or the name is taken.
+    """
+    parameters = read_parameters(signature, job=f"task {name!r}", names={})
+    site = site_of_function(source if isinstance(source, FunctionType) else cast("FunctionType", signature))
+    where = f"task {name!r} ({site})"
+    name = job_name(name, what=f"{where}: name")
+    job = app._group._add_job(  # noqa: SLF001
+        where, name, Parameters(parameters, where=where, names={}), options, {}, handler, site, can_be_typed=False
+    )
+    job._keeps_default_lease = not job.transactional
+    return job
+
+
+def undeclare(app: App, job: Job[Any, Any], *, limits: Collection[str] = ()) -> None:
+    """Remove a job's declaration, so that its name can be declared again. Stored jobs and running workers keep theirs.
+
+    Args:
+        app: The application.
+        job: A job from `declare_task`.
+        limits: The names of limits to remove with it.
+
+    Raises:
+        DeclarationError: The job isn't declared on this application.
+    """
+    declared = app._group._jobs  # noqa: SLF001
+    if job not in declared:
+        raise DeclarationError(f"{job.where} isn't declared on {app!r}; give a job from declare_task")
+    declared.remove(job)
+    app._declared.reconfigure(app.settings.job, [job], limits)  # noqa: SLF001
+
+
+def set_defaults(app: App, *, workers: int | None = None, timeout_max_ms: int | None = None) -> None:
+    """Change the defaults of settings, before a worker starts. A value from the settings or the command line wins.
+
+    Args:
+        app: The application.
+        workers: The default of `job.workers`, 1..256. None changes nothing.
+        timeout_max_ms: The default of `job.timeout_max_ms`, from an hour to a day. None changes nothing.
+
+    Raises:
+        SettingsError: A value has a wrong type or is out of bounds.
+    """
+    given = {"workers": workers, "timeout_max_ms": timeout_max_ms}
+    defaults = {name: value for name, value in given.items() if value is not None}
+    Settings.load({"job": defaults})
+    app._set_job_defaults(defaults)  # noqa: SLF001
+
+
+def import_in_handler_processes(app: App, *, stacklevel: int = 1) -> None:
+    """Let each handler process import the calling module, because that module connects the adapter.
+
+    Args:
+        app: The application.
+        stacklevel: As for `warnings.warn`: 1 is the caller's module, and 2 is that of its caller.
+    """
+    app._hooks.modules.append(site_of(sys._getframe(stacklevel)).module)  # noqa: SLF001
+
+
+def joined_connection(app: App, job: Job[Any, Any]) -> Sync | Async | None:
+    """Return the session or connection that an enqueue joins here: that of `app.bind`, or of a transactional handler.
+
+    Args:
+        app: The application.
+        job: The job that would be enqueued.
+
+    Returns:
+        A value for `connection=`, or None if there is none. Django's connection is joined without being named.
+
+    Raises:
+        WrongDatabase: The running transactional handler works in another database than the job's.
+    """
+    return cast("Sync | Async | None", app._joined(job, None, False))
