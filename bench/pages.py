@@ -15,9 +15,10 @@ from starlette.testclient import TestClient
 from bench import program
 from bench.places import Place, settle_down
 from rowlock import Access
+from rowlock.model.percentiles import BINS
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
-from rowlock.store.history import IDS_PER_BUCKET, Counters, add
+from rowlock.store.history import COLUMNS, IDS_PER_BUCKET, Counters, add
 
 HISTORY = {
     "postgresql": "generate_series(1, {n}) AS g(i)",
@@ -154,15 +155,15 @@ def _bulk_load(conn: sa.Connection, kind: str) -> Generator[None]:
 
 
 def fill_history_and_batches(conn: sa.Connection, db: SqlContext, records: int) -> None:
-    """Write a week of history, and open batches that are spread over all jobs."""
-    kind, copied = db.dialect.name, ", ".join(("minutes", "queue", "job", *Counters._fields))
-    counters = Counters(70, 1, 71, 900_000, 71, 50_000)
+    """Write 96 buckets of history of each width, and open batches that are spread over all jobs."""
+    kind, copied = db.dialect.name, ", ".join(("minutes", "expires_at", "queue", "job", *COLUMNS))
+    counters = Counters(70, 1, 71, 900_000, 71, 50_000, *[(0, 1, 5, 20, 30, 10, 5, *[0] * (BINS - 7))] * 2)
     add(conn, db, {(f"queue{n % 5}", f"shop.job{n}"): counters for n in range(min(JOBS, records // 1_000 + 1))})
     i = "CAST(seq AS SIGNED)" if kind == "mariadb" else "i"
     conn.exec_driver_sql(
         f"INSERT INTO rowlock_history (id, at, {copied})"
         f" SELECT id - {i} * {IDS_PER_BUCKET}, {db.dialect.plus_ms('at', f'(-60000 * minutes * {i})')}, {copied}"
-        f" FROM rowlock_history, {HISTORY[kind].format(n=7 * 96 - 1)} WHERE minutes * {i} < {7 * 24 * 60} ORDER BY 1"
+        f" FROM rowlock_history, {HISTORY[kind].format(n=95)} ORDER BY 1"
     )
     batch = {"job": "shop.job1", "request": "{}", "created_at": datetime.now(UTC)}
     conn.execute(schema.batch.insert(), [batch] * BATCHES)

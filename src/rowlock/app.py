@@ -23,7 +23,7 @@ from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
 from rowlock.admin.schema_failures import SchemaFailures
-from rowlock.admin.status import MAX_WAIT, Status, astatus, status
+from rowlock.admin.status import Status, astatus, status
 from rowlock.admin.workers import Workers
 from rowlock.connections import Async, Binding, Sync, async_connection, refuse_thread_pool, sync_connection
 from rowlock.databases import Databases, configured, current_schema, of_call
@@ -56,6 +56,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
+from rowlock.model.problems import MAX_WAIT
 from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown

@@ -7,15 +7,26 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import sqlalchemy as sa
 
 from rowlock import App, JobGroup
-from rowlock.store.history import Counters, add, history, totals
+from rowlock.store import schema
+from rowlock.store.history import MINUTE, QUARTER, Counters, Period, add, history, totals
+from rowlock.testing import TestApp
+from support.counters import timed
 from support.databases import Database
 from support.jobtable import JobTable
 from support.live import Live
 from support.queue_tables import Queue
 from support.visitor import Visitor, by_name
 from support.waiting import wait_until
+
+HOUR = Period(4, QUARTER)
+
+
+@pytest.fixture
+def app(app_factory: Callable[..., App]) -> App:
+    return app_factory()
 
 
 def test_counters_add_up_by_quarter_queue_and_job(migrated_database: Database) -> None:  # contract: D6
@@ -26,10 +37,10 @@ def test_counters_add_up_by_quarter_queue_and_job(migrated_database: Database) -
         table.db.run(add, {("r", "a"): Counters(7)})
 
         def succeeded(**names: str) -> list[int]:
-            return [each.succeeded for each in table.db.run(history, 4, **names).values()]
+            return [each.succeeded for each in table.db.run(history, HOUR, **names).values()]
 
         assert (succeeded(), succeeded(job="a"), succeeded(queue="r")) == ([18, 6, 0, 7], [15, 5, 0, 7], [3, 1, 0, 7])
-        assert table.db.run(totals, 3) == [
+        assert table.db.run(totals, Period(3, QUARTER)) == [
             ("q", "a", Counters(5, 1)),
             ("r", "a", Counters(7)),
             ("r", "ü:%", Counters(1)),
@@ -43,20 +54,64 @@ def test_concurrent_workers_lose_no_counts(table: JobTable) -> None:  # contract
 
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(write, range(12)))
-    assert [each.succeeded for each in table.db.run(totals, 4)] == [12] * 120
+    assert [each.succeeded for each in table.db.run(totals, HOUR)] == [12] * 120
+
+
+def test_the_last_hour_has_a_bucket_for_each_minute(migrated_database: Database) -> None:  # contract: D6
+    fast, slow = timed([0.1] * 9, [0.0] * 9, succeeded=9), timed([30], [4], failed=1)
+    with JobTable(migrated_database) as table:
+        for age, counters in ((60, fast), (59, slow), (2, fast), (2, slow), (0, fast)):
+            table.db.run(add, {("q", "a"): counters}, age * MINUTE)
+        minutes = list(table.db.run(history, Period(60, MINUTE), bins=True).values())
+    both = timed([0.1] * 9 + [30], [0.0] * 9 + [4], succeeded=9, failed=1)
+    assert minutes == [slow, *[Counters()] * 56, both, Counters(), fast]
+
+
+def test_each_width_is_kept_as_long_as_a_chart_shows_it(app: App, engine: sa.Engine) -> None:  # contract: D6
+    with TestApp(app, engine=engine) as t:
+        for job, hours in (("now", 0), ("hours", 3), ("days", 48), ("weeks", 200)):
+            t.databases["default"].run(add, {("q", job): Counters(1)}, timedelta(hours=hours))
+        t.sweep()
+        with engine.connect() as conn:
+            kept = conn.execute(sa.select(schema.history.c.job, schema.history.c.minutes)).all()
+    assert sorted(kept) == [
+        ("days", 120),
+        *(("hours", minutes) for minutes in (15, 120)),
+        *(("now", minutes) for minutes in (1, 15, 120)),
+    ]
+
+
+@pytest.mark.parametrize("value", [-1, 2**63 - 1])
+def test_a_row_with_a_bad_bin_is_skipped_and_named(app: App, table: JobTable, value: int) -> None:  # contract: W7
+    table.db.run(add, {("q", job): timed([1], [1], succeeded=1) for job in "ab"})
+    damage = schema.history.update().where(schema.history.c.job == "b").values(wait_27=value)
+    table.db.run(lambda conn, _db: conn.execute(damage).rowcount)
+    assert [each.job for each in table.db.run(totals, HOUR, bins=True)] == ["a"]
+    [problem] = app.status().problems
+    assert problem.summary.startswith("3 rows of rowlock_history can't be read")
 
 
 @pytest.mark.rest
-def test_charts_show_weighted_means(app_factory: Callable[..., App], table: JobTable) -> None:  # contract: D6
+def test_charts_show_the_median_and_the_95th_percentile(
+    app_factory: Callable[..., App], table: JobTable
+) -> None:  # contract: D6
     ada = Visitor(app_factory().dashboard(authorize=by_name))
-    table.db.run(add, {("q", "a"): Counters(2, 1, 3, 3_000_000, 3, 30_000), ("r", "b"): Counters(9)})
-    table.db.run(add, {("q", "a"): Counters(1, 0, 1, 9_000_000, 1, 50_000)}, table.now() - timedelta(days=2))
-    assert "Succeeded 11" in ada.text("/charts")
-    assert "a q 2 1 1 s 10 ms" in ada.text("/charts?job=a")
+    table.db.run(
+        add, {("q", "a"): timed([0.4] * 9 + [12], [0.01] * 10, succeeded=9, failed=1), ("r", "b"): Counters(9)}
+    )
+    table.db.run(add, {("q", "a"): timed([90], [0.012], succeeded=1)}, timedelta(days=2))
+    table.db.run(add, {("r", "nightly"): timed([61], [0], succeeded=1)}, timedelta(hours=5))
+    hour = ada.text("/charts")
+    assert "Succeeded 18" in hour
+    assert "Failures peak minute: 1 failed" in hour
+    assert "Run time peak minute: median 362 ms, p95 8.2 s" in hour
+    assert "a q 9 1 362 ms 8.2 s 10 ms 10 ms" in ada.text("/charts?job=a")
+    assert "Run time 61 s median; p95 61 s" in ada.text("/charts?job=nightly")  # the last 24 hours
     week = ada.text("/charts?queue=q&period=7d")
-    assert "Succeeded 3 attempts Failed 1 25.0 % of all attempts Run time 3 s on average Waiting time 20 ms" in week
-    assert "Run time peak 2 h: 9 s on average" in week
+    assert "Succeeded 10 attempts Failed 1 9.1 % of all attempts" in week
+    assert "Run time peak 2 h: median 90 s, p95 90 s" in week
     assert "no attempts in the last 24 hours" in ada.text("/charts?job=c")
+    assert "no attempts in the last hour" in ada.text("/charts?job=nightly&period=1h")
     assert ada.get("/charts?period=1y").status_code == 400
 
 
@@ -74,10 +129,11 @@ def test_a_worker_records_run_and_waiting_times(
         table.change(id, run_at=datetime.now(UTC) - timedelta(hours=1))
     with app.worker_thread():
         wait_until(lambda: all(app.jobs.get(id).finished_at for id in ids))
-    [(queue, job, counters)] = table.db.run(totals, 4)
+    [(queue, job, counters)] = table.db.run(totals, HOUR, bins=True)
     assert (queue, job, counters.succeeded, counters.failed, counters.runs) == ("math", "divide", 2, 1, 3)
     assert counters.run_us > 0
-    assert counters.waiting_time.total_seconds() == pytest.approx(3600, abs=120)
+    assert (sum(counters.run_bins), sum(counters.wait_bins)) == (3, 3)
+    assert counters.waiting_time(50).total_seconds() == pytest.approx(3600, abs=120)
     assert "in divide" in app.jobs.attempts(ids[0])[0].error_text.splitlines()[1]  # no frames of Rowlock before it
 
 
@@ -94,5 +150,5 @@ async def test_queue_tables_have_a_history(app_factory: Callable[..., App], data
     mail.add("a", "b", "bad")
     async with live.worker():
         await mail.until_empty()
-    [found] = live.store.run(totals, 4)
+    [found] = live.store.run(totals, HOUR)
     assert (found.succeeded, found.failed, found.counters.runs) == (2, 1, 3)

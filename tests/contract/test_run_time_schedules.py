@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import App, Context, Cron, Dead, Every, RowlockError
+from rowlock import App, Backoff, Context, Cron, Dead, Every, RowlockError
 from rowlock.errors import DeclarationError, InvalidState
 from rowlock.features.schedules import catch_up, changes, dispatch, heartbeats, inspection, sql
 from rowlock.features.schedules.feature import SchedulesFeature
@@ -368,6 +368,34 @@ def test_with_keys_overlap_and_a_paused_queue(shop: Shop) -> None:
     assert [shop.after(0), shop.after(10)] == [[("key", 10), ("skip", 20)], [("key", 40), ("skip", 40)]]
     keyed = {(row.key, row.priority, row.timeout_ms, row.headers) for row in shop.rows() if row.key}
     assert keyed == {("7", 3, 5_000, '{"a":"b"}')}
+
+
+@pytest.mark.parametrize("by", ["overlap", "key"])
+def test_skipped_runs_are_counted_and_reported_with_their_cause(shop: Shop, by: str) -> None:
+    # contract: T6 O8
+    @shop.app.job(name="report", max_attempts=2, backoff=Backoff(3_600, 3_600))
+    def report(ctx: Context) -> None:
+        assert ctx.attempt > 1
+
+    def reported() -> list[tuple[str, int | None, bool]]:
+        return [(each.kind, each.job_id, each.needs_attention) for each in shop.db.run(inspection.problems, shop.app)]
+
+    call = report.using(key="k" if by == "key" else None).prepare()
+    shop.put("s", call, Every(120), overlap="skip" if by == "overlap" else "allow")
+    shop.put("other", shop.digest, Every(120), overlap="skip")
+    shop.after(120)
+    [id] = shop.app.schedules.get("s").recent_ids
+    for skipped, attention in ((1, []), (2, [False]), (3, [True])):
+        shop.after(120)
+        assert [each.skipped for each in shop.app.schedules.list()] == [0, skipped]
+        assert reported() == [("skipping_schedule", id, each) for each in attention]
+    [problem] = shop.db.run(inspection.problems, shop.app)
+    assert problem.summary == f"Schedule 's' skips runs: 3 in a row, because job {id} from 6 min ago is retrying"
+    shop.app.jobs.run_now(id)
+    shop.after(0)
+    assert reported() == []
+    shop.after(120)
+    assert shop.app.schedules.get("s").skipped == 0
 
 
 @rest

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, JobGroup
+from rowlock import Access, App, JobGroup
 from rowlock.errors import ArgumentError
 from rowlock.store import schema
 from rowlock.store.history import Counters, add
@@ -214,3 +214,19 @@ def test_many_dead_jobs_hide_no_problem_and_are_purged_with_progress(app: App, t
     assert "10,000 of 10,050 jobs purged" in progress.text
     assert "10,049 jobs purged. 1 job had changed" in ada.told(submit(progress))
     assert table.states() == ["dead", "dead", "pending"]
+
+
+def test_the_pages_of_a_schedule_show_its_skipped_runs(app: App, table: JobTable) -> None:  # contract: O8, T6
+    heartbeat(app)
+    app.schedules.put("nightly", charge, "@daily", overlap="skip")
+    [id] = table.add(1, **CHARGE, **TIMEOUT, run_at=ago(hours=-6), created_at=ago(hours=1), error_summary="card 4111")
+    execute(app, schema.schedule.update().values(skipped=7, recent_ids=str(id)))
+    assert (kinds(app)["skipping_schedule"], kinds(app, max_wait="2h")["skipping_schedule"]) == (True, False)
+    reader = Visitor(app.dashboard(authorize=lambda _: Access("bo")))
+    assert "7 skipped since" in reader.text("/schedules")
+    page = reader.text("/schedule?name=nightly")
+    assert f"7 runs were skipped in a row, because of job {id}" in page
+    assert "It is not due before" in page
+    assert "4111" not in page
+    app.schedules.pause("nightly")
+    assert "skipping_schedule" not in kinds(app)

@@ -803,3 +803,23 @@ def test_steps_are_plain_calls_in_a_unit_test() -> None:  # contract: U13
     assert (ctx.step("a", int, "7"), ctx.transaction("a", int, "8"), ctx.sleep("b", "1y")) == (7, 8, None)
     with pytest.raises(KitError, match="drain"):
         ctx.wait_signal("c", approval, timeout=1)
+
+
+def test_a_wait_in_a_step_is_no_waiting_time(shop: Shop) -> None:  # contract: D6
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.sleep("nap", "1d")
+        ctx.wait_signal("w", approval, timeout="30d")
+        ctx.child("c", shop.day.using(delay="1d").prepare(1))
+
+    id = order.enqueue().id
+    for days in (0, 1, 9):
+        shop.t.advance(days=days)
+        shop.t.drain()
+    order.signal(approval, None, id=id)
+    for days in (0, 1):
+        shop.t.advance(days=days)
+        shop.t.drain()
+    assert shop.t.jobs.get(id).state == "succeeded"
+    waited = shop.t.app.metrics()["rowlock_queue_latency_seconds"]
+    assert [(each.value, each.sum) for each in waited.samples if each.labels["job_name"] == "order"] == [(4, 0)]

@@ -14,14 +14,14 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from math import sin
 from pathlib import Path
 from typing import Any
 
 from rowlock import Access, App, Backoff, BatchEnded, Context, SafeError
-from rowlock.store.history import QUARTER, Counters, add
+from rowlock.store.history import MINUTE, QUARTER, add
 from support.browser import browser, served
+from support.counters import timed
 from support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -81,17 +81,16 @@ def shop(url: str) -> App:
 def lively(app: App) -> None:
     """Run some jobs, let some fail, and enqueue a backlog."""
     jobs = app.declared_jobs
-    now = datetime.now(UTC)
-    for n in range(1, 96):
-        good, bad = int(450 + 350 * sin(n / 15)), 0 if n > 9 else 40 - 4 * n
-        calls = good + bad
-        quarter = {
-            ("billing", "shop.send_invoice"): Counters(good, 0, good, good * 80_000, good, good**2 * 300),
-            ("default", "shop.call_partner"): Counters(
-                good, bad, calls, good * (240_000 + n * 7919 % 50_000) + bad * 9_000_000, calls, calls**2 * 500
-            ),
+    for age in (*(n * MINUTE for n in range(1, 60)), *(n * QUARTER for n in range(4, 96))):
+        n, minutes = age // MINUTE, 1 if age < 4 * QUARTER else 15
+        good, bad = int((30 + 20 * sin(n / 225) + n * 7919 % 7) * minutes), 4 + n * 31 % 9 if 3 < n < 22 else 0
+        runs = [0.1 + each * 7919 % (40 + n % 23) / 100 for each in range(good)]
+        waits = [each / good * (0.3 + bad / 2) for each in range(good + bad)]
+        counters = {
+            ("billing", "shop.send_invoice"): timed([each / 4 for each in runs], waits[:good], succeeded=good),
+            ("default", "shop.call_partner"): timed(runs + [3.0] * bad, waits, succeeded=good, failed=bad),
         }
-        app.databases["default"].run(add, quarter, now - n * QUARTER)
+        app.databases["default"].run(add, counters, age)
     jobs["shop.send_invoice"].enqueue_many(range(1, 41))
     jobs["shop.call_partner"].enqueue_many(range(7700, 7731))
     wait_until(lambda: all(count.state in {"succeeded", "dead"} for count in app.jobs.counts()))

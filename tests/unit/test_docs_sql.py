@@ -33,4 +33,6 @@ def test_every_table_and_column_is_on_the_page() -> None:
     rows = {name: row for row in others.splitlines() for name in re.findall(r"^\| `(rowlock_\w+)`", row)}
     for name, table in metadata.tables.items():
         told = set(re.findall(r"`(\w+)`", own if name == "rowlock_job" else rows[name]))
+        for prefix, last in re.findall(r"`(\w+_)0` to `\1(\d+)`", rows.get(name, "")):
+            told |= {f"{prefix}{n}" for n in range(int(last) + 1)}
         assert told >= {column.name for column in table.columns}, name

@@ -27,8 +27,8 @@ from rowlock.worker.application import AppView
 
 GRACE = timedelta(seconds=10)
 """How long jobs may wait for a worker that is restarting, or for a lock, before that is reported."""
-QUARTERS = 2
-"""The number of 15-minute buckets that the failure rate covers, including the current one."""
+QUARTERS = history.Period(2, history.QUARTER)
+"""The period that the failure rate covers."""
 MIN_FAILURES = 10
 MAX_FAILURE_RATE = 0.2
 

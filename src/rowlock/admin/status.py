@@ -15,7 +15,7 @@ from rowlock.admin.unreadable_rows import unreadable_rows
 from rowlock.databases import pick, pick_all
 from rowlock.errors import ArgumentError, DatabaseUnavailable
 from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_span
 from rowlock.store.admin.failures import Failure
@@ -24,8 +24,6 @@ from rowlock.store.db import with_lock_timeout
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.monitoring.error_log import describe_error
-
-MAX_WAIT = timedelta(minutes=5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +90,7 @@ def database_status(conn: Connection, db: Database, app: AppView, max_wait: time
     diagnosis = Diagnosis(conn, db, app, max_wait)
     option = ("--database", db.name) if len(app.databases) > 1 else ()
     problems = [replace(each, command=each.command and each.command + option) for each in diagnosis.problems()]
-    problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app)]
+    problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app, max_wait)]
     problems += unreadable_rows(conn, db)
     queues, failures = diagnosis.queues, diagnosis.failures
     return DatabaseStatus(

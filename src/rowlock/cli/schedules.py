@@ -94,6 +94,7 @@ def list_(
     else:
         several = ["database"] if len(by_database) > 1 else []
         columns = ["name", *several, "state", "expression", "last", "last_state", "next", "lag"]
+        columns += ["skipped"] if any(each.skipped for each in found) else []
         output.table(columns, [[_cell(each, column) for column in columns] for each in found])
     for name, infos in by_database.items():
         if len(infos) == limit:

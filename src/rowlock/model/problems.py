@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import StrEnum
+
+MAX_WAIT = timedelta(minutes=5)
+"""How long work may wait by default, before that needs a person."""
 
 
 class ProblemKind(StrEnum):
@@ -37,6 +41,8 @@ class ProblemKind(StrEnum):
     """A queue's oldest due job has waited too long."""
     BROKEN_SCHEDULE = "broken_schedule"
     LATE_SCHEDULE = "late_schedule"
+    SKIPPING_SCHEDULE = "skipping_schedule"
+    """A schedule skips its runs, because the job of an earlier run hasn't ended."""
     BLOCKED = "blocked"
     DEAD = "dead"
 

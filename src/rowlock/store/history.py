@@ -1,35 +1,50 @@
-"""Counts and durations of attempts, for each queue and job, in buckets of 15 minutes and of 2 hours.
+"""Counts and durations of attempts, for each queue and job, in buckets of a minute, 15 minutes and 2 hours.
 
 All workers add to the same rows, so reading them doesn't get slower with more workers or more stored jobs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import operator
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import Select, func, select
+from sqlalchemy import ColumnElement, Select, func, literal_column, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
+from rowlock.model.percentiles import BINS, percentile
 from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import digest, fetch
-from rowlock.store.row_format import RowFormat
+from rowlock.store.row_format import MAX_CHECKED, RowFormat
 from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
+MINUTE = timedelta(minutes=1)
 QUARTER = timedelta(minutes=15)
 ROLLUP = timedelta(hours=2)
-"""The width of the buckets for periods longer than a day."""
-IDS_PER_BUCKET = 2**38
-_ROWS_PER_INSERT = 200
+KEPT = {MINUTE: timedelta(hours=1), QUARTER: timedelta(days=1), ROLLUP: timedelta(days=7)}
+"""The widths of the buckets, and how long each is kept. Every attempt is added to one bucket of each width."""
+IDS_PER_BUCKET = 2**36
+_ROWS_PER_INSERT = 300
 MAX_COUNTER = 2**53
 """Sums leave out rows with a negative or a higher counter, which could overflow them."""
+_TOTALS = ("succeeded", "failed", "runs", "run_us", "claims", "wait_us")
+COLUMNS = (*_TOTALS, *(f"{kind}_{n}" for kind in ("run", "wait") for n in range(BINS)))
+"""The columns with counters, in the order of `Counters.numbers`."""
+_NO_BINS = (0,) * BINS
+
+
+class Period(NamedTuple):
+    """The latest buckets of one of the widths in `KEPT`, including the current one."""
+
+    buckets: int
+    width: timedelta
 
 
 class Counters(NamedTuple):
@@ -41,16 +56,34 @@ class Counters(NamedTuple):
     run_us: int = 0
     claims: int = 0
     wait_us: int = 0
+    run_bins: tuple[int, ...] = _NO_BINS
+    """The number of run times in each bin of `model/percentiles.py`."""
+    wait_bins: tuple[int, ...] = _NO_BINS
+
+    @classmethod
+    def of(cls, numbers: Iterable[int]) -> Counters:
+        """Return the counters that have these `numbers`. The bins may be missing."""
+        succeeded, failed, runs, run_us, claims, wait_us, *bins = numbers
+        run_bins, wait_bins = tuple(bins[:BINS]) or _NO_BINS, tuple(bins[BINS:]) or _NO_BINS
+        return cls(succeeded, failed, runs, run_us, claims, wait_us, run_bins, wait_bins)
 
     @property
-    def run_time(self) -> timedelta | None:
-        """The mean run time of the handler, or None if none has ended."""
-        return timedelta(microseconds=self.run_us / self.runs) if self.runs else None
+    def numbers(self) -> tuple[int, ...]:
+        """The values of `COLUMNS`."""
+        totals = (self.succeeded, self.failed, self.runs, self.run_us, self.claims, self.wait_us)
+        return (*totals, *self.run_bins, *self.wait_bins)
 
-    @property
-    def waiting_time(self) -> timedelta | None:
-        """The mean time from due to claimed, or None if nothing was claimed."""
-        return timedelta(microseconds=self.wait_us / self.claims) if self.claims else None
+    def minus(self, earlier: Counters) -> Counters:
+        """Return what was counted since `earlier`."""
+        return Counters.of(map(operator.sub, self.numbers, earlier.numbers))
+
+    def run_time(self, percent: int) -> timedelta | None:
+        """Estimate a percentile of the handler's run time. Return None if no handler has ended."""
+        return percentile(self.run_bins, self.run_us, percent)
+
+    def waiting_time(self, percent: int) -> timedelta | None:
+        """Estimate a percentile of the time from due to claimed. Return None if nothing was claimed."""
+        return percentile(self.wait_bins, self.wait_us, percent)
 
 
 class Totals(NamedTuple):
@@ -73,7 +106,7 @@ class Totals(NamedTuple):
 
 def combined(counters: Iterable[Counters]) -> Counters:
     """Return the sum of these counters."""
-    return Counters(*map(sum, zip(*counters, strict=True)))
+    return Counters.of(map(sum, zip(Counters().numbers, *(each.numbers for each in counters), strict=True)))
 
 
 def bucket_start(moment: datetime, width: timedelta) -> datetime:
@@ -85,87 +118,95 @@ def _first_id(start: datetime, width: timedelta) -> int:
     """Return a bucket's lowest row id. A row's id is this value plus a hash of its queue and job.
 
     With such ids, a time period is one primary key range, and the upsert needs no second unique index, whose gap locks
-    would deadlock on MySQL. Buckets are numbered from 1970, so the ids of 15-minute and 2-hour buckets don't collide.
+    would deadlock on MySQL. Buckets are numbered from 1970, so the ids of different widths don't collide.
     """
     return int(start.timestamp() // width.total_seconds()) * IDS_PER_BUCKET
 
 
-def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters], at: datetime | None = None) -> None:
-    """Add counters, keyed by queue and job, to the buckets of the time `at`. The default is now."""
-    at = at or database_now(conn, db)
+def add(
+    conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters], age: timedelta = timedelta(0)
+) -> None:
+    """Add counters, keyed by queue and job, to the buckets of the time that is `age` ago."""
+    at = database_now(conn, db) - age
     by_id = {
         _first_id(at, width) + int.from_bytes(digest(*names)) % IDS_PER_BUCKET: (width, *names)
         for names in new
-        for width in (QUARTER, ROLLUP)
+        for width in KEPT
     }
     rows = sorted(by_id.items())  # all workers lock the rows in the same order
-    insert = f"INSERT INTO rowlock_history (id, at, minutes, queue, job, {', '.join(Counters._fields)})"
-    upsert = db.dialect.or_increment("rowlock_history", "id", *Counters._fields)
+    insert = f"INSERT INTO rowlock_history (id, at, minutes, expires_at, queue, job, {', '.join(COLUMNS)})"
+    upsert = db.dialect.or_increment("rowlock_history", "id", *COLUMNS)
     for part in batched(rows, _ROWS_PER_INSERT):
         values: list[str] = []
         params: dict[str, Any] = {}
         for n, (id, (width, queue, job)) in enumerate(part):
-            numbers = ", ".join(map(str, new[queue, job]))
-            values.append(f"({id}, :at{n}, {width.seconds // 60}, :queue{n}, :job{n}, {numbers})")
-            params |= {f"at{n}": db.dialect.to_db(bucket_start(at, width)), f"queue{n}": queue, f"job{n}": job}
+            numbers, start = ", ".join(map(str, new[queue, job].numbers)), bucket_start(at, width)
+            values.append(f"({id}, :at{n}, {width // MINUTE}, :expires{n}, :queue{n}, :job{n}, {numbers})")
+            params |= {f"at{n}": db.dialect.to_db(start), f"expires{n}": db.dialect.to_db(start + KEPT[width])}
+            params |= {f"queue{n}": queue, f"job{n}": job}
         # Bypass SQLAlchemy's statement cache. The inlined values make each statement unique.
         statement = uncached(f"{insert} VALUES {', '.join(values)} {upsert}")
         conn.execute(statement, params)
 
 
 def history(
-    conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
+    conn: Connection,
+    db: SqlContext,
+    period: Period,
+    queue: str | None = None,
+    job: str | None = None,
+    *,
+    bins: bool = False,
 ) -> dict[datetime, Counters]:
-    """Return the counters of the last `quarters` * 15 minutes by bucket start, oldest first, without gaps."""
-    period, c = _last_quarters(conn, db, quarters), schema.history.c
-    found = {row.at: _counters(row) for row in fetch(conn, _sums(period, queue, job).add_columns(c.at).group_by(c.at))}
-    return {at: found.get(at, Counters()) for at in period.starts}
+    """Return the counters of a period by bucket start, oldest first, without gaps. Percentiles need the `bins`."""
+    starts, c = _starts(conn, db, period), schema.history.c
+    sums = _sums(starts, period.width, queue, job, bins=bins).add_columns(c.at).group_by(c.at)
+    found = {at: Counters.of(map(int, numbers)) for *numbers, at in fetch(conn, sums)}
+    return {at: found.get(at, Counters()) for at in starts}
 
 
 def totals(
-    conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
+    conn: Connection,
+    db: SqlContext,
+    period: Period,
+    queue: str | None = None,
+    job: str | None = None,
+    *,
+    bins: bool = False,
 ) -> list[Totals]:
-    """Return the sums of the last `quarters` quarters of an hour, for each queue and job that had an attempt."""
+    """Return the sums of a period, for each queue and job that had an attempt. Percentiles need the `bins`."""
     c = schema.history.c
-    sums = _sums(_last_quarters(conn, db, quarters), queue, job)
+    sums = _sums(_starts(conn, db, period), period.width, queue, job, bins=bins)
     # Grouping by the hash is much faster than by the long names.
     groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % IDS_PER_BUCKET).subquery()
-    named = select(groups, c.queue, c.job).join(schema.history, c.id == groups.c.id)
-    return sorted(Totals(row.queue, row.job, _counters(row)) for row in fetch(conn, named))
+    rows = fetch(conn, select(c.queue, c.job, groups).join_from(groups, schema.history, c.id == groups.c.id))
+    return sorted(Totals(row.queue, row.job, Counters.of(map(int, row[2:-1]))) for row in rows)
 
 
-class _Period(NamedTuple):
-    starts: list[datetime]
-    width: timedelta
+def _starts(conn: Connection, db: SqlContext, period: Period) -> list[datetime]:
+    last = bucket_start(database_now(conn, db), period.width)
+    return [last - n * period.width for n in reversed(range(period.buckets))]
 
 
-def _last_quarters(conn: Connection, db: SqlContext, quarters: int) -> _Period:
-    length = quarters * QUARTER
-    width = QUARTER if length <= timedelta(days=1) else ROLLUP
-    last = bucket_start(database_now(conn, db), width)
-    return _Period([last - n * width for n in reversed(range(length // width))], width)
-
-
-def _sums(period: _Period, queue: str | None, job: str | None) -> Select[Any]:
-    c = schema.history.c
+def _sums(starts: list[datetime], width: timedelta, queue: str | None, job: str | None, *, bins: bool) -> Select[Any]:
+    c, columns = schema.history.c, COLUMNS if bins else _TOTALS
     names = [column == value for column, value in ((c.queue, queue), (c.job, job)) if value is not None]
-    readable = [c[name].between(0, MAX_COUNTER) for name in Counters._fields]
-    sums = select(*(func.sum(c[name]).label(name) for name in Counters._fields))
-    starts, width = period
-    return sums.where(
-        c.id >= _first_id(starts[0], width), c.id < _first_id(starts[-1] + width, width), *names, *readable
+    return select(*(func.sum(c[name]).label(name) for name in columns)).where(
+        c.id >= _first_id(starts[0], width), c.id < _first_id(starts[-1] + width, width), *names, _readable(columns)
     )
 
 
-def _counters(row: Any) -> Counters:
-    return Counters(*(int(getattr(row, name)) for name in Counters._fields))
+def _readable(columns: Sequence[str]) -> ColumnElement[Any]:
+    return literal_column(f"({' AND '.join(f'{name} BETWEEN 0 AND {MAX_COUNTER}' for name in columns)})")
 
 
 def _check_counters(row: Any) -> None:
-    for counter in _counters(row):
-        check_int(counter, what="a counter", low=0, high=MAX_COUNTER)
+    for name in COLUMNS:
+        check_int(getattr(row, name), what="a counter", low=0, high=MAX_COUNTER)
 
 
+# The rows are wide, so the database returns only the suspect ones.
+_NEWEST = select(schema.history).order_by(schema.history.c.id.desc()).limit(MAX_CHECKED).subquery()
 ROW_FORMAT = RowFormat(
-    schema.history.c.id, _check_counters, select(schema.history).order_by(schema.history.c.id.desc())
+    schema.history.c.id, _check_counters, select(_NEWEST).where(~_readable(COLUMNS)).order_by(_NEWEST.c.id.desc())
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text, text
 
 from rowlock.model.payload.fingerprint import MAX_LENGTH
+from rowlock.model.percentiles import BINS
 from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE, VERSION_QUEUE
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.utc_datetime import Instant
@@ -193,6 +194,7 @@ history = Table(
     Column("id", BigInteger, primary_key=True, autoincrement=False),
     Column("at", Instant, nullable=False),
     Column("minutes", Integer, nullable=False),
+    Column("expires_at", Instant, nullable=False),
     Column("queue", String(1024), nullable=False),
     Column("job", String(1024), nullable=False),
     Column("succeeded", BigInteger, nullable=False),
@@ -201,8 +203,9 @@ history = Table(
     Column("run_us", BigInteger, nullable=False),
     Column("claims", BigInteger, nullable=False),
     Column("wait_us", BigInteger, nullable=False),
+    *(Column(f"{kind}_{n}", BigInteger, nullable=False) for kind in ("run", "wait") for n in range(BINS)),
 )
-"""Attempt counts and durations by queue and job. Each attempt is added to a 15-minute and a 2-hour bucket."""
+"""Attempt counts and durations by queue and job. Each attempt is added to a bucket of each of three widths."""
 
 meta = Table(
     "rowlock_meta",
@@ -280,6 +283,7 @@ schedule = Table(
     Column("last_run_at", Instant),
     Column("max_job_id", BigInteger, info={"outlives_job": True}),  # an upper bound of the last run's id
     Column("recent_ids", String(255), nullable=False, server_default=text("''")),  # newest first
+    Column("skipped", Integer, nullable=False, server_default=text("0")),  # runs skipped because of the last run's job
     Column("paused_at", Instant),
     Column("problem", String(32), nullable=False, server_default=text("''")),  # why it is suspended
 )
@@ -464,10 +468,11 @@ INDEXES = (
     Index(debounce.name, "key_hash", "key_hash"),
     Index(debounce.name, "check_at", "check_at"),
     Index(debounce.name, "status", "status, job_id"),
-    Index(history.name, "at", "at"),
+    Index(history.name, "expires_at", "expires_at"),
     Index(schedule.name, "name", "name"),
     Index(schedule.name, "due", "next_at, id"),
     Index(schedule.name, "version", "problem, job, signature"),
+    Index(schedule.name, "skipped", "skipped", where="skipped > 0", mysql="skipped"),
     Index(audit.name, "at", "at, id"),
     Index(login.name, "expires_at", "expires_at"),
     Index(form.name, "sent_at", "sent_at"),

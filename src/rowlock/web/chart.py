@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from rowlock.model.durations import about
-from rowlock.store.history import Counters, combined
+from rowlock.store.history import MINUTE, Counters, combined
 from rowlock.web.words import duration
 
 MIN_HEIGHT = 3.0
@@ -16,11 +16,18 @@ History = Mapping[datetime, Counters]
 
 
 class Bar(NamedTuple):
-    """One bar: its tooltip, and the heights of its normal and its red part in percent."""
+    """One bar: its tooltip, and the heights of its parts in percent. From the bottom: red, normal, pale."""
 
     label: str
     normal: float
     failed: float
+    tail: float = 0.0
+    """For a time, the pale part from the median up to the 95th percentile."""
+
+    @property
+    def height(self) -> float:
+        """The height of all parts together."""
+        return self.normal + self.failed + self.tail
 
 
 class Chart(NamedTuple):
@@ -50,8 +57,12 @@ def all_charts(history: History) -> list[Chart]:
     ]
 
 
-def _time_bar(mean: timedelta | None) -> Bar:
-    return Bar(f"{duration(mean)} on average", mean.total_seconds() if mean else 0, 0)
+def _time_bar(percentile: Callable[[int], timedelta | None]) -> Bar:
+    median, p95 = percentile(50), percentile(95)
+    if median is None or p95 is None:
+        return Bar("", 0, 0)
+    normal = max(median, timedelta.resolution).total_seconds()  # a time of zero gets a bar, too
+    return Bar(f"median {duration(median)}, p95 {duration(p95)}", normal, 0, (p95 - median).total_seconds())
 
 
 def _chart(title: str, history: History, measure: Callable[[Counters], Bar]) -> Chart:
@@ -59,12 +70,13 @@ def _chart(title: str, history: History, measure: Callable[[Counters], Bar]) -> 
     first, second, *_ = history
     width = second - first
     unscaled = {at: measure(counters) for at, counters in history.items()}
-    tallest = max(unscaled.values(), key=lambda bar: bar.normal + bar.failed)
-    peak = tallest.normal + tallest.failed
+    tallest = max(unscaled.values(), key=lambda bar: bar.height)
+    peak = tallest.height
     bars: list[Bar] = []
     for at, bar in unscaled.items():
         failed = max(bar.failed / peak * 100, MIN_HEIGHT) if bar.failed else 0.0
         normal = min(max(bar.normal / peak * 100, MIN_HEIGHT), 100 - failed) if bar.normal else 0.0
-        bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed))
-    caption = f"peak {about(width)}: {tallest.label}" if peak else "none"
+        tail = max(bar.height / peak * 100 - normal - failed, 0.0) if bar.tail else 0.0
+        bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed, tail))
+    caption = f"peak {'minute' if width == MINUTE else about(width)}: {tallest.label}" if peak else "none"
     return Chart(title, bars, caption, len(bars) * width, combined(history.values()))

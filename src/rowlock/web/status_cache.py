@@ -6,8 +6,8 @@ import math
 import threading
 from time import monotonic
 
-from rowlock.admin.status import MAX_WAIT, status
-from rowlock.model.problems import Problem
+from rowlock.admin.status import status
+from rowlock.model.problems import MAX_WAIT, Problem
 from rowlock.worker.application import AppView
 
 REFRESH_S = 10

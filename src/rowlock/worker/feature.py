@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy import ColumnElement
@@ -86,7 +87,7 @@ class Feature(StoreFeature):
         """Return the reasons why no worker may start on this database. It must only read."""
         return ()
 
-    def problems(self, conn: Connection, db: Database, app: AppView) -> Sequence[Problem]:
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
         """Return this feature's findings for `app.status()`. It must only read, and take a few milliseconds."""
         return ()
 

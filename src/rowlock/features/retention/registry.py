@@ -47,7 +47,7 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # requests for deleted jobs
     "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # rows that were never retried
     "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),
-    "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
+    "rowlock_history": Lifecycle("transient", ttl=Ttl("expires_at", "1h")),
     "rowlock_attempt": _RECORD,  # deleted with its job
     "rowlock_limit": _RECORD,
     "rowlock_rate": _RECORD,  # expired rows are deleted by later rate-limited claims

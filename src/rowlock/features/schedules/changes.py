@@ -54,7 +54,7 @@ def _due(schedule: Schedule, row: ScheduleRow, until: datetime) -> Sequence[date
 def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Sequence[ScheduleRow]) -> None:
     """Fill a new name's row from the rows of its earlier names."""
     row = sql.furthest(aliases)
-    inherited = {name: getattr(row, name) for name in ("timing", "backlog", "last_run_at", "recent_ids")}
+    inherited = {name: getattr(row, name) for name in ("timing", "backlog", "last_run_at", "recent_ids", "skipped")}
     inherited["paused_at"] = next((each.paused_at for each in aliases if each.paused_at), None)
     if row.backlog:
         inherited["next_at"] = row.cursor_at

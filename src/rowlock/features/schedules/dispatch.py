@@ -175,10 +175,14 @@ class Dispatcher:
             requests = [replace(self._with_hooks(each.call), run_at=at) for each in group for at in each.plan.times]
             enqueued = _insert(conn, db, group, requests)
             result.jobs[job] = (requests, enqueued)
-            job_ids = (each.id for each in enqueued)
+            answers = iter(enqueued)
             for row, ids, _, (times, cursor, next_at, _), _ in group:
-                recent = row.recent_with(list(islice(job_ids, len(times))))
-                advances += [Advance(id, cursor, next_at, times[-1] if times else None, recent) for id in ids]
+                runs = list(islice(answers, len(times)))
+                recent = row.recent_with([each.id for each in runs])
+                # A run whose key another job has is skipped, too.
+                skips = len(runs) + result.overlapped.get(row.name, 0)
+                skipped = 0 if any(each.created for each in runs) else row.skipped_with(skips)
+                advances += [Advance(id, cursor, next_at, times[-1] if times else None, recent, skipped) for id in ids]
         sql.advance(conn, db, advances)
 
     def _skip_undeclared(self, conn: Connection, rows: Sequence[ScheduleRow], now: datetime) -> list[str]:

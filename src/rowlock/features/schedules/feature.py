@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
@@ -38,8 +39,8 @@ class SchedulesFeature(Feature):
         return [_refusal(db, each, rows) for each, rows in inspection.changed(conn, db, app).items()]
 
     @override
-    def problems(self, conn: Connection, db: Database, app: AppView) -> Sequence[Problem]:
-        return inspection.problems(conn, db, app)
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
+        return inspection.problems(conn, db, app, max_wait)
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 
@@ -29,16 +29,19 @@ from rowlock.features.schedules.resolver import (
 from rowlock.features.schedules.schedule import decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.durations import about
-from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind, database_option
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted, did_you_mean
 from rowlock.store import payload_schemas
+from rowlock.store.admin.records import listed, phase_of
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.worker.application import AppView
 
 LATE = timedelta(minutes=1)
 OVERDUE = timedelta(seconds=5)
+MIN_SKIPPED = 2
+"""The number of runs that a schedule must skip in a row to be reported."""
 
 
 class ScheduleState(StrEnum):
@@ -88,6 +91,10 @@ class ScheduleInfo:
     """The state of the most recent run's job, or None if that doesn't exist."""
     recent_ids: tuple[int, ...]
     """The job ids of the last ten runs, newest first. Retention may have deleted the jobs."""
+    overlap: str
+    """Either allow or skip. With skip, a run is left out while the last one is pending or running."""
+    skipped: int
+    """The number of runs that were skipped in a row, because the last run's job hadn't ended or had their key."""
     problem: str | None
     """Why the schedule is changed, gone or broken, and what to do."""
     cause: str | None = field(repr=False)
@@ -154,6 +161,8 @@ def _describe(
             last=row.last_run_at if row else None,
             last_state=states.get(row.last_id) if row else None,
             recent_ids=tuple(row.job_ids) if row else (),
+            overlap=schedule.overlap if schedule else "allow",
+            skipped=max(row.skipped, 0) if row else 0,
             problem=f"{cause}; {ADVICE}" if state is ScheduleState.BROKEN else cause,
             cause=cause,
             arguments=arguments,
@@ -213,8 +222,8 @@ def _is_same_call(one: Definition, other: Definition) -> bool:
     return (first.payload, first.queue, first.headers) == (second.payload, second.queue, second.headers)
 
 
-def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
-    """Return the changed, broken and late schedules. Those with the same cause are one problem."""
+def problems(conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT) -> list[Problem]:
+    """Return the changed, broken, late and skipping schedules. Those with the same cause are one problem."""
     resolver, now = Resolver(app, db), database_now(conn, db)
     found = [
         _change_problem(each.name, rows)
@@ -238,7 +247,28 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
         summary = f"{'is' if count == 1 else 'are up to'} {about(now - (row.next_at or now))} late"
         advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
         found.append(_problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
-    return found
+    return [*found, *_skipping(conn, db, resolver, now, max_wait)]
+
+
+def _skipping(
+    conn: Connection, db: Database, resolver: Resolver, now: datetime, max_wait: timedelta
+) -> Iterator[Problem]:
+    """Report the schedules that skip runs because of an active job, and name the oldest of these jobs."""
+    aliases = {name for each in resolver.declared for name in each.names[1:]}
+    rows = [row for row in sql.skipping(conn, MIN_SKIPPED) if row.name not in aliases]
+    jobs = listed(conn, db, [row.last_id for row in rows if row.last_id is not None])
+    if not (active := {job.id: job for job in jobs if job.state in sql.ACTIVE}):
+        return
+    job = min(active.values(), key=lambda job: job.created_at)
+    rows = [row for row in rows if row.last_id in active]
+    row = next(row for row in rows if row.last_id == job.id)
+    summary = (
+        f"{'skips' if len(rows) == 1 else 'skip'} runs: {row.skipped:,} in a row, because job {job.id} from "
+        f"{about(now - job.created_at)} ago is {phase_of(job, now)}"
+    )
+    advice = f"Runs resume when job {job.id} has ended. Find out why it hasn't, or cancel it."
+    found = _problem(db, ProblemKind.SKIPPING_SCHEDULE, row, len(rows), summary, advice)
+    yield replace(found, needs_attention=now - job.created_at > max_wait, job_id=job.id)
 
 
 def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:

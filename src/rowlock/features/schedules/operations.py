@@ -372,7 +372,7 @@ class Schedules:
             insertion.join(conn)
             [job] = insertion.results()
             last = {"last_run_at": now, "max_job_id": job.id, "recent_ids": row.recent_with([job.id])}
-            sql.update(conn, [each.id for each in rows], last)
+            sql.update(conn, [each.id for each in rows], {**last, "skipped": 0 if job.created else row.skipped})
             audit.note(conn, db, audit.Action.RUN, detail={"schedule": name}, by=by)
             return call, job
 

@@ -33,6 +33,7 @@ from rowlock.store.utc_datetime import LATEST
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 RECENT_RUNS = 10
+MAX_SKIPPED = 2**31 - 1
 ACTIVE = (State.PENDING, State.RUNNING)
 NEXT_AT = "SELECT min(next_at) FROM rowlock_schedule"
 _CHUNK = 250
@@ -64,6 +65,7 @@ class ScheduleRow(msgspec.Struct, gc=False):
     backlog: str
     last_run_at: datetime | None
     recent_ids: str
+    skipped: int
     paused_at: datetime | None
     problem: str
 
@@ -87,6 +89,10 @@ class ScheduleRow(msgspec.Struct, gc=False):
         """The runs that were due, but not yet enqueued, when the times were changed or the declaration went."""
         return _times(self.backlog)
 
+    def skipped_with(self, runs: int) -> int:
+        """Return `skipped` plus these runs, within the column's range."""
+        return min(max(self.skipped, 0) + runs, MAX_SKIPPED)
+
     def recent_with(self, job_ids: Sequence[int]) -> str:
         """Return `recent_ids` with these job ids prepended, newest first."""
         return " ".join([str(id) for id in dict.fromkeys([*reversed(job_ids), *self.job_ids])][:RECENT_RUNS])
@@ -101,6 +107,7 @@ class Advance(NamedTuple):
     last_run_at: datetime | None
     """The time of the last enqueued run, or None if all were skipped."""
     recent_ids: str
+    skipped: int
 
 
 class Position(NamedTuple):
@@ -205,6 +212,12 @@ def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tu
     where = (c.next_at < before, or_(c.fingerprint == "", c.id.in_([id_of(name) for name in declared])))
     oldest = _rows(conn, _SELECT.where(*where).order_by(c.next_at).limit(1))
     return (conn.execute(select(func.count()).where(*where)).scalar_one(), oldest[0]) if oldest else None
+
+
+def skipping(conn: Connection, at_least: int) -> list[ScheduleRow]:
+    """Return the active schedules that have skipped this many runs in a row, the 250 with the most."""
+    where = (text("skipped > 0"), c.skipped >= at_least, c.next_at.is_not(None))  # the first selects the partial index
+    return _rows(conn, _SELECT.where(*where).order_by(c.skipped.desc()).limit(_CHUNK))
 
 
 def versions(conn: Connection, *, suspended: bool) -> list[tuple[str, JobVersion]]:
@@ -314,7 +327,9 @@ def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> No
         for chunk in batched(group, _CHUNK):
             # Ids are written as literals, because thousands of parameters take longer than the statement itself.
             ids = [f"'{bytes.fromhex(each.id).hex()}'" for each in chunk]
-            changes = "cursor_at = :cursor_at, next_at = :next_at, backlog = ''"
+            skips = [f"WHEN {id} THEN {each.skipped}" for id, each in zip(ids, chunk, strict=True) if each.skipped]
+            skipped = f"CASE id {' '.join(skips)} ELSE 0 END" if skips else "0"
+            changes = f"cursor_at = :cursor_at, next_at = :next_at, backlog = '', skipped = {skipped}"
             if last_run_at is not None:
                 runs = [[*filter(str.isdigit, each.recent_ids.split())] for each in chunk]
                 cases = " ".join([f"WHEN {id} THEN '{' '.join(jobs)}'" for id, jobs in zip(ids, runs, strict=True)])

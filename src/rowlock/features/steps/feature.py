@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from sqlalchemy import ColumnElement, Table, select
@@ -68,7 +68,7 @@ class StepsFeature(Feature):
         return inspection.explain_wait(conn, job_id, now)
 
     @override
-    def problems(self, conn: Connection, db: Database, app: AppView) -> Sequence[Problem]:
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
         return list(inspection.problems(conn, db))
 
     @override

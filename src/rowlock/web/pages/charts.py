@@ -6,26 +6,33 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_filter
-from rowlock.store.history import history, totals
+from rowlock.store.history import MINUTE, QUARTER, ROLLUP, Period, history, totals
 from rowlock.web.chart import all_charts
 from rowlock.web.page import PageContext
 from rowlock.worker.feature import consumed_tables
 
-PERIODS = {"6h": ("6 hours", 24), "24h": ("24 hours", 96), "7d": ("7 days", 672)}
-"""Each period's label, and its length in quarters of an hour."""
+PERIODS = {
+    "1h": ("hour", Period(60, MINUTE)),
+    "6h": ("6 hours", Period(24, QUARTER)),
+    "24h": ("24 hours", Period(96, QUARTER)),
+    "7d": ("7 days", Period(84, ROLLUP)),
+}
+"""Each period's label, which follows "the last", and its buckets."""
 
 
 def charts(page: PageContext) -> Response:
     """Show throughput, failures, run time and waiting time, and their totals for each job."""
     wanted = checked_filter(job=page.raw_param("job"), queue=page.raw_param("queue"))
-    period = page.param("period") or "24h"
+    period = page.param("period")
+    if not period:  # a nightly job has nothing to show for the last hour
+        period = "1h" if page.db.run(totals, PERIODS["1h"][1], wanted.queue, wanted.job) else "24h"
     if period not in PERIODS:
         raise HTTPException(400, f"The period must be one of {', '.join(PERIODS)}.")
-    _, quarters = PERIODS[period]
-    rows = page.db.run(totals, quarters, wanted.queue, wanted.job)
+    _, buckets = PERIODS[period]
+    rows = page.db.run(totals, buckets, wanted.queue, wanted.job, bins=True)
     return page.render(
         "charts.html",
-        charts=all_charts(page.db.run(history, quarters, wanted.queue, wanted.job)),
+        charts=all_charts(page.db.run(history, buckets, wanted.queue, wanted.job, bins=True)),
         rows=sorted(rows, key=lambda row: (-row.failed, -row.succeeded)),
         job=wanted.job,
         queue=wanted.queue,

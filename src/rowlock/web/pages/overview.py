@@ -6,13 +6,13 @@ from starlette.responses import Response
 
 from rowlock.admin.status import database_status
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.store.history import history
+from rowlock.store.history import QUARTER, Period, history
 from rowlock.web.chart import throughput
 from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_failure
 
-QUARTERS = 96
-"""The number of 15-minute intervals in the overview's chart: one day."""
+QUARTERS = Period(96, QUARTER)
+"""The period of the overview's chart: one day."""
 
 
 def overview(page: PageContext) -> Response:
@@ -50,7 +50,13 @@ def _address(page: PageContext, problem: Problem) -> str:
             return page.url("/workers")
         case ProblemKind.UNSERVED_QUEUE | ProblemKind.BACKLOG if problem.table is None:
             return page.url("/jobs", state="due", queue=problem.queue)
-        case ProblemKind.UNKNOWN_JOB | ProblemKind.OVERRUN | ProblemKind.HELD_LOCK | ProblemKind.STUCK_WAIT:
+        case (
+            ProblemKind.UNKNOWN_JOB
+            | ProblemKind.OVERRUN
+            | ProblemKind.HELD_LOCK
+            | ProblemKind.STUCK_WAIT
+            | ProblemKind.SKIPPING_SCHEDULE
+        ):
             return page.url(f"/jobs/{problem.job_id}")
         case ProblemKind.FAILURE_RATE | ProblemKind.RETRYING | ProblemKind.BLOCKED | ProblemKind.DEAD:
             return page.url("/failures")

@@ -9,16 +9,17 @@ from starlette.responses import Response
 
 from rowlock.errors import NotFound
 from rowlock.features.schedules import inspection
+from rowlock.features.schedules.sql import ACTIVE
 from rowlock.store.admin.records import JobRecord
 from rowlock.web.page import PageContext
-from rowlock.web.redaction import visible_record
-from rowlock.web.words import readable
+from rowlock.web.redaction import visible_explanation, visible_record
+from rowlock.web.words import explained, readable
 
 PAGE_SIZE = 50
 
 
 def schedules(page: PageContext) -> Response:
-    """List a page of schedules. The first page also reports broken and late ones."""
+    """List a page of schedules. The first page also reports broken, late and skipping ones."""
     search, after = page.param("q"), page.param("after")
     found = page.views.schedules.list(search=search, after=after, limit=PAGE_SIZE + 1, database=page.db.name)
     return page.render(
@@ -38,7 +39,11 @@ def schedule(page: PageContext) -> Response:
         with suppress(NotFound):  # deleted by retention, or purged
             runs.append(visible_record(page.access, page.views.jobs.get(id, database=page.db.name)))
     arguments = readable(info.arguments.encode()) if info.arguments and page.access.payloads else None
-    return page.render("schedule.html", info=info, runs=runs, arguments=arguments)
+    waits_for = None
+    if info.skipped and info.last_state in ACTIVE and runs:
+        why = page.views.jobs.explain(runs[0].id, error_text=page.access.payloads, database=page.db.name)
+        waits_for = explained(visible_explanation(page.access, why), runs[0])
+    return page.render("schedule.html", info=info, runs=runs, arguments=arguments, waits_for=waits_for)
 
 
 def _name(page: PageContext) -> str:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import operator
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from rowlock.store.history import Counters, add
+from rowlock.store.lease_clock import monotonic
 from rowlock.worker.background_service import Service
 
 if TYPE_CHECKING:
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 PAUSE_S = 60.0
 SUCCEEDED = ("succeeded", "drop")
 FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
+_NONE = Counters()
 
 
 class HistoryWriter(Service):
@@ -25,14 +27,16 @@ class HistoryWriter(Service):
         super().__init__(db, health)
         self._tally = tally
         self._written: dict[tuple[str, str], Counters] = {}
+        self._written_at = monotonic()
 
     async def work(self) -> float:
         """Add the attempts that started or finished since the last write."""
         now = {names: _counters(series) for names, series in self._tally.of_database(self.db.name).items()}
         before, self._written = self._written, now  # update first, so that a failed write can't count attempts twice
-        changes = {names: Counters(*map(operator.sub, now[names], before.get(names, Counters()))) for names in now}
-        if new := {names: change for names, change in changes.items() if any(change)}:
-            await self.query(self.db.arun(add, new))
+        since, self._written_at = self._written_at, monotonic()
+        if new := {names: now[names].minus(old) for names in now if now[names] != (old := before.get(names, _NONE))}:
+            # Add them to the minute in which most of them happened, which is the one at the middle of the pause.
+            await self.query(self.db.arun(add, new, age=timedelta(seconds=(self._written_at - since) / 2)))
         return PAUSE_S
 
 
@@ -44,4 +48,6 @@ def _counters(series: Series) -> Counters:
         run_us=round(series.seconds.sum * 1e6),
         claims=series.claimed,
         wait_us=round(series.latency.sum * 1e6),
+        run_bins=tuple(series.seconds.bins),
+        wait_bins=tuple(series.latency.bins),
     )

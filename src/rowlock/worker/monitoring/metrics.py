@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from rowlock.model.percentiles import BINS, bin_of
 from rowlock.store.process_lock import ProcessLock
 
 BOUNDS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
@@ -58,21 +59,25 @@ class Metric:
 class Histogram:
     """Counts observations by bucket. Only one thread at a time may write."""
 
-    __slots__ = ("counts", "sum")
+    __slots__ = ("bins", "counts", "sum")
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BOUNDS_S) + 1)
+        self.bins = [0] * BINS
+        """The counts by `bin_of`, for the charts. The buckets of the metrics are too wide for them."""
         self.sum = 0.0
 
     def observe(self, seconds: float) -> None:
         """Count one observation. A negative duration, caused by a clock change, counts as 0."""
         seconds = max(seconds, 0.0)
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
+        self.bins[bin_of(seconds)] += 1
         self.sum += seconds
 
     def add(self, other: Histogram) -> None:
         """Add the counts of another histogram."""
         self.counts = [mine + theirs for mine, theirs in zip(self.counts, other.counts, strict=True)]
+        self.bins = [mine + theirs for mine, theirs in zip(self.bins, other.bins, strict=True)]
         self.sum += other.sum
 
     def sample(self, labels: Mapping[str, str]) -> Sample:
