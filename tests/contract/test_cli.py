@@ -256,6 +256,9 @@ def test_run_works_and_drains_and_shows_no_secret(
         traceback = line.startswith(("Traceback ", "  ")) or line == "ValueError: no such article"
         assert traceback or re.match(r"ready: |\d{4}-\d\d-\d\dT\S+Z [A-Z]+ \S+: ", line), line
     assert "\nValueError: no such article\n" in worker.said
+    assert re.findall(r'^  File ".*?(\w+.py)"', worker.said, re.MULTILINE)[0] == "news.py"
+    plan = "): 4 slots for 'default', 4 slots for 'mail'; 3 jobs: doomed, mail, news.publish\n"
+    assert f"/{database.parsed.database}{plan}" in worker.said
     dead = cli("jobs", "list", "--state", "dead", "--json").json["items"]
     assert [(record["id"], record["error_category"], record["error_summary"]) for record in dead] == [
         (ids[3], "rejected", "no such article")

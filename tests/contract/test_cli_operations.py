@@ -257,6 +257,8 @@ def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
     result = result_attachment('{"total": 5}', 60_000_000_000)
     table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result)])
     shown = cli("jobs", "show", str(hold.id)).out
+    assert shown.startswith(f"job {hold.id} succeeded at ")
+    assert "error_class" not in shown  # it is empty
     assert re.search(r"^progress +3 of 10: page 3$", shown, re.MULTILINE)
     assert "total" not in shown  # it can be a secret, like the payload
     assert '{"total": 5}' in cli("jobs", "show", str(hold.id), "--payload").out

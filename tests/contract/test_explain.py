@@ -193,7 +193,7 @@ def test_the_explain_and_release_commands(cli: Callable[..., Result], table: Job
     first, _ = table.add(2, **row, finished_at=table.now())
     [other] = table.add(**{**row, "job": "telegram"}, finished_at=table.now())
     said = cli("jobs", "explain", str(first))
-    assert said.out.startswith(f"job {first} is blocked: ")
+    assert said.out.startswith(f"job {first} was blocked")
     assert "rowlock jobs replay --runnable" in said.out
     assert cli("jobs", "explain", str(first), "--json").json["reason"] == "blocked"
     assert "no job has the id 99999" in cli("jobs", "explain", "99999").sentence

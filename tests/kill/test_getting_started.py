@@ -110,9 +110,12 @@ def follow(person: Newcomer) -> None:
     assert person.ends(signal.SIGTERM) == 0
 
     person.types("def pack(")
-    person.types("pack.enqueue(")
     person.starts("rowlock run parcels:app")
+    person.types("pack.enqueue(")
     person.sees("packing order 7, attempt 1")
+    assert person.worker is not None
+    person.worker.send_signal(signal.SIGINT)
+    person.sees("rowlock: finishing 1 job, for up to 30 s; send the signal again to stop at once")
     assert person.ends(signal.SIGKILL) == -signal.SIGKILL
     with closing(sqlite3.connect(person.folder / "shop.db")) as file:
         rows = file.execute("SELECT state, attempt FROM rowlock_job WHERE job = 'parcels.pack'")

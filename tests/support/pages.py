@@ -5,9 +5,12 @@ of ```console and ```shell go to bash and must end with 0. A comment before a bl
 
     <!-- docs: skip REASON -->       not run
     <!-- docs: file PATH -->         written to this file instead, in any language; later blocks can import or read it
+    <!-- docs: append PATH -->       added at the end of this file
     <!-- docs: exit CODE -->         the commands end with this code
     <!-- docs: until TEXT -->        the command runs until it prints this, gets SIGTERM, and must then end with 0
     <!-- docs: raises NAME -->       the block ends with this exception
+
+Readers don't see these comments. So a file's name is also in the first line of its block, or for JSON in the text.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from support.waiting import wait_until
 from support.zygote import ZYGOTE, Forked
 
 _FENCE = re.compile(r"^(?P<indent> *)(?P<fence>`{3,}|~{3,})(?P<language>[\w+-]*)")
-_MARKER = re.compile(r"^\s*<!-- docs: (?P<verb>skip|file|exit|until|raises) (?P<rest>.+?) *-->\s*$")
+_MARKER = re.compile(r"^\s*<!-- docs: (?P<verb>skip|file|append|exit|until|raises) (?P<rest>.+?) *-->\s*$")
 _RUN = ("python", "console", "shell")
 BOUND = 60  # seconds for one command
 
@@ -107,9 +110,10 @@ class Page:
                 where = f"{self.path.name}:{block.line}"
                 if block.verb == "skip":
                     print(f"{where}: skipped: {block.rest}")
-                elif block.verb == "file":
+                elif block.verb in ("file", "append"):
                     Path(block.rest).parent.mkdir(parents=True, exist_ok=True)
-                    Path(block.rest).write_text(block.code, encoding="utf-8")
+                    with Path(block.rest).open("w" if block.verb == "file" else "a", encoding="utf-8") as file:
+                        file.write(block.code)
                     importlib.invalidate_caches()  # or an import within the same moment doesn't see the new file
                 elif block.language == "python":
                     self._python(block, where, runner)

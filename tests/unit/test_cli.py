@@ -117,6 +117,20 @@ def test_the_application_is_found_by_argument_variable_or_pyproject(
     assert database("news:other") == "sqlite:///other.db"
 
 
+def test_a_file_names_its_module(cli: Cli, folder: Path) -> None:
+    (folder / "paper").mkdir()
+    (folder / "paper" / "main.py").write_text("from news import app")
+    for reference in ("news.py:app", "./paper/main.py", f"{folder}/news.py:app"):
+        assert cli("check", reference).code == 0
+
+
+@pytest.mark.parametrize("command", [[], ["run"], ["jobs"], ["limits"], ["jobs", "show"]], ids=" ".join)
+def test_the_help_shows_no_type_for_a_flag(cli: Cli, command: list[str]) -> None:
+    said = cli(*command, "--help").out
+    assert "--help" in said
+    assert "bool" not in said
+
+
 def test_a_module_with_one_application_is_enough(cli: Cli, folder: Path) -> None:
     (folder / "single.py").write_text("from news import app as news\napp = news\n")
     assert cli("check", "single").code == 0
@@ -128,7 +142,7 @@ def test_a_module_with_one_application_is_enough(cli: Cli, folder: Path) -> None
         ("news", "APP 'news': the module news has no single App; write news:app or news:other"),
         ("json", "APP 'json': the module json has no App; write module:name"),
         ("news:", "APP 'news:' doesn't name an application; write module:name"),
-        ("news.py:app", "there is no module 'news.py'"),
+        ("old.py:app", "there is no module 'old'"),
         ("nowhere.at.all:app", "APP 'nowhere.at.all:app': there is no module 'nowhere' in "),
         ("news:ap", "the module news has no 'ap'; write news:app or news:other"),
         ("news:hello", "'news:hello' is of type rowlock.model.job.Job, not a rowlock.App"),

@@ -7,11 +7,13 @@ import json
 import logging
 import re
 import sys
+import traceback
 from typing import Any
 
 import pytest
+import sqlalchemy as sa
 
-from rowlock import Context, Event
+from rowlock import App, Context, Event, Lease, QueueTable
 from rowlock.cli import attempt_log, logs
 from rowlock.cli.attempt_log import AttemptLog
 from rowlock.cli.logs import JsonFormatter, TextFormatter
@@ -37,6 +39,37 @@ def test_a_line_has_its_time_in_utc_and_the_handlers_record() -> None:
     assert re.fullmatch(start + "shop: 3 orders", TextFormatter().format(record("%d orders", 3)))
     fields = {"rowlock_job": "shop.pay", "rowlock_job_id": 42}
     assert TextFormatter().format(record("paid", **fields)).endswith(" shop: paid [job 42 ('shop.pay')]")
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_a_failed_row_is_called_a_row_and_its_traceback_starts_at_the_handler(
+    caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    app = App("sqlite:///shop.db")
+    app.on("settled")(AttemptLog())
+    columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text), sa.Column("until", sa.DateTime)
+    mails = sa.Table("mail", sa.MetaData(), *columns)
+
+    def send(body: str) -> None:
+        logging.getLogger("shop").info("sending")
+        raise ValueError(body)
+
+    async def asend(body: str) -> None:
+        send(body)
+
+    handler = send if kind == "sync" else asend
+    table = QueueTable(mails, id="id", payload="body", lease="until", claim=Lease())
+    subscription = app.subscribe(table)(handler)
+    with TestApp(app) as t, caplog.at_level(logging.INFO):
+        mails.create(t.engine())
+        with t.engine().begin() as connection:
+            subscription.insert("hello", connection=connection)
+        t.drain(limit=1)
+        assert traceback.extract_tb(t.failures[0].exception.__traceback__)[0].name == handler.__name__
+    said = "\n".join(TextFormatter().format(line) for line in caplog.records)
+    assert "shop: sending [row 1 ('mail')]" in said
+    assert f"row 1 ('mail'): attempt 1 failed\nTraceback (most recent call last):\n  File \"{__file__}\"" in said
+    assert "; the row is pending" in said
 
 
 def test_an_exception_has_its_text_and_its_traceback() -> None:

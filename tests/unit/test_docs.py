@@ -31,6 +31,16 @@ def test_the_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_a_reader_sees_the_name_of_each_file() -> None:
+    for page in PAGES:
+        text = page.read_text(encoding="utf-8")
+        for block in pages.blocks(text):
+            if block.verb in ("file", "append"):
+                before = "\n".join(text.splitlines()[: block.line - 3][-4:])  # without the marker and the fence
+                visible = before if block.language == "json" else block.code.partition("\n")[0]
+                assert block.rest in visible, f"{page.name}:{block.line}"
+
+
 GOOD = """\
 # A page
 <!-- docs: file shop/config.py -->

@@ -8,7 +8,7 @@ from collections import Counter
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from rowlock.model.log_labels import job_fields, job_label
+from rowlock.model.log_labels import job_fields, job_label, noun
 
 if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
@@ -53,16 +53,16 @@ class AttemptLog:
             self._others[event.outcome or ""] += 1
             return
         took = "" if event.seconds is None else f" after {event.seconds:.3f} s"
-        now_is = "" if event.state == "succeeded" else f"; the job is {event.state}"
+        now_is = "" if event.state == "succeeded" else f"; the {noun(event.is_row)} is {event.state}"
         ended = f"attempt {event.attempt} {_ENDS.get(event.outcome or '', event.outcome)}"
         log.info(
             "%s: %s%s%s",
-            job_label(event.id, event.job, event.database),
+            job_label(event.id, event.job, event.database, event.is_row),
             "expired before its next attempt" if event.outcome == "expired" else ended,
             took,
             now_is,
             extra={
-                **job_fields(event.id, event.job, event.database),
+                **job_fields(event.id, event.job, event.database, event.is_row),
                 "attempt": event.attempt,
                 "outcome": event.outcome,
                 "seconds": event.seconds,

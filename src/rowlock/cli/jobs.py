@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from rowlock.app import App
     from rowlock.features.steps.inspection import JobSteps, StepInfo
     from rowlock.store.admin.counts import Count
+    from rowlock.store.admin.explain import Explanation
     from rowlock.store.admin.records import JobRecord
     from rowlock.store.failed_attempts import FailedAttempt
 
@@ -189,9 +190,10 @@ def show(
         output.document({**_as_json(record), **more, "explanation": asdict(why), **history})
         return
     more = more or {"payload": "hidden; --payload shows it"}
-    output.line(output.readable(f"job {id} is {why.state}: {why.sentence}") + "\n")
+    output.line(output.readable(_headline(why)) + "\n")
     fields = {**asdict(record), "progress": record.progress, **more}
-    output.table(("field", "value"), [(name, cell(value)) for name, value in fields.items()])
+    fields["fingerprint"] = fields.pop("fingerprint")  # last, because few readers need it
+    output.table(("field", "value"), [(name, cell(value)) for name, value in fields.items() if value is not None])
     _print_steps(steps)
     if attempts:
         output.line("")
@@ -233,7 +235,7 @@ def explain(id: Id, app: Application = None, database: DatabaseOption = None, js
     """
     with closing(application_for(app, database)) as loaded_app:
         found = loaded_app.jobs.explain(id, database=database)
-    output.answer(f"job {found.id} is {found.state}: {found.sentence}", asdict(found), json=json)
+    output.answer(_headline(found), asdict(found), json=json)
 
 
 @exit_on_error
@@ -261,6 +263,13 @@ def signal(
     with closing(application_for(app, database)) as loaded_app:
         loaded_app.steps.signal(id, name, value, dedupe=dedupe, by=by, database=database)
     output.answer(output.readable(f"signal {name!r} sent to job {id}"), {"id": id, "signal": name}, json=json)
+
+
+def _headline(why: Explanation) -> str:
+    """Return a sentence that names the job's state once: "job 2 succeeded at …", or "job 3 is pending: it is due"."""
+    if why.sentence.startswith((f"it {why.state}", f"it was {why.state}")):
+        return f"job {why.id}{why.sentence.removeprefix('it')}"
+    return f"job {why.id} is {why.state}: {why.sentence}"
 
 
 def _print_steps(found: JobSteps) -> None:

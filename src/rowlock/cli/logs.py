@@ -29,7 +29,8 @@ class TextFormatter(logging.Formatter):
         if job is None or record.name == log.name:  # Rowlock's own messages already name the job
             return line
         fields = vars(record)
-        return f"{line} [{job_label(fields['rowlock_job_id'], job, fields.get('rowlock_database'))}]"
+        label = job_label(fields["rowlock_job_id"], job, fields.get("rowlock_database"), "rowlock_is_row" in fields)
+        return f"{line} [{label}]"
 
 
 class JsonFormatter(TextFormatter):
@@ -46,7 +47,7 @@ class JsonFormatter(TextFormatter):
             "message": record.getMessage(),
         }
         fields = {name: value for name, value in record.__dict__.items() if name not in self._known}
-        for name in ("job", "job_id", "database"):
+        for name in ("job", "job_id", "database", "is_row"):
             if (value := fields.pop(f"rowlock_{name}", None)) is not None:
                 details[name] = value
         if record.exc_info:

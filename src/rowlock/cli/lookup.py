@@ -51,7 +51,7 @@ class ImportFailure(CommandError):  # noqa: N818 - it is no ImportError
 
 def application(argument: str | None) -> App:
     """Import the application, with the current directory on `sys.path`. Raises CommandError or RowlockError."""
-    reference = _chosen(argument)
+    reference = _without_file_name(_chosen(argument))
     parsed = AppReference.parse(reference.text)
     if parsed is None:
         raise CommandError(
@@ -112,6 +112,16 @@ def _chosen(argument: str | None) -> Reference:
     if named := os.environ.get(VARIABLE):
         return Reference(named, f"${VARIABLE}")
     return _of_pyproject(Path("pyproject.toml"))
+
+
+def _without_file_name(reference: Reference) -> Reference:
+    """Turn `shop/main.py:app` into `shop.main:app`, if that file exists."""
+    module, colon, rest = reference.text.partition(":")
+    if not module.endswith(".py") or not Path(module).is_file():
+        return reference
+    parts = Path(relative(module)).with_suffix("").parts
+    name = ".".join(parts).removesuffix(".__init__")
+    return reference._replace(text=f"{name}{colon}{rest}") if all(map(str.isidentifier, parts)) else reference
 
 
 def _of_pyproject(path: Path) -> Reference:

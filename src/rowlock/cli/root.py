@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup
 
 from rowlock.cli import batches, bulk, celery, jobs, limits, queues, schedules
 from rowlock.cli.audit import audit
@@ -22,15 +23,34 @@ from rowlock.cli.web import web
 from rowlock.cli.workers import workers
 
 
+def _plain_flags(params: list[Any]) -> list[Any]:
+    """Hide the type of flags in the help. Some versions of Typer print `--help <bool>`, although it takes no value."""
+    for param in params:
+        if getattr(param, "is_flag", False):
+            param.metavar = ""
+    return params
+
+
+class _Command(TyperCommand):
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _plain_flags(super().get_params(ctx))
+
+
+class _Group(TyperGroup):
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _plain_flags(super().get_params(ctx))
+
+
 def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
     tree = typer.Typer(
+        cls=_Group,
         help=help,
         no_args_is_help=True,
         pretty_exceptions_enable=False,  # Typer's tracebacks show local variables
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     for name, command in commands.items():
-        tree.command(name.replace("_", "-"), help=unwrapped(command))(command)
+        tree.command(name.replace("_", "-"), cls=_Command, help=unwrapped(command))(command)
     return tree
 
 

@@ -10,7 +10,7 @@ import functools
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import cast
 
 from rowlock.errors import SafeError
@@ -89,10 +89,7 @@ def full_summary(error: BaseException) -> str:
 @_guarded
 def full_text(error: BaseException) -> str:
     """Return the traceback including exception messages. A long traceback is truncated at the start."""
-    first = error.__traceback__
-    while first is not None and _is_internal(first.tb_frame):  # the frames that call the handler
-        first = first.tb_next
-    parts = traceback.format_exception(type(error), error, first or error.__traceback__)
+    parts = traceback.format_exception(type(error), error, handler_traceback(error))
     text = _storable("".join(part if len(part) <= PART_LIMIT else f"{part[:PART_LIMIT]}…\n" for part in parts))
     return text.encode()[-KEPT_BYTES:].decode("utf-8", "ignore")
 
@@ -101,6 +98,14 @@ def full_text(error: BaseException) -> str:
 
 _LIBRARIES = ("site-packages", "dist-packages", "<frozen ")
 _STANDARD = str(Path(traceback.__file__).parent)
+
+
+def handler_traceback(error: BaseException) -> TracebackType | None:
+    """Return the error's traceback without the frames that call the handler, or all of it if there are no others."""
+    first = error.__traceback__
+    while first is not None and (_is_internal(first.tb_frame) or _package(first.tb_frame) == "asyncio"):
+        first = first.tb_next
+    return first or error.__traceback__
 
 
 @_guarded

@@ -193,6 +193,11 @@ class Claimed(NamedTuple):
     leased_at: float = float("-inf")
     """A time of `lease_clock` after the claim's waits for locks, and before the lease began."""
 
+    @property
+    def is_row(self) -> bool:
+        """Whether this is a row of a queue table. Only jobs have a fingerprint."""
+        return not self.fingerprint
+
 
 class FencedUpdate(NamedTuple):
     """A change of running jobs, which applies only to those whose (id, token) pair holds an unexpired lease."""

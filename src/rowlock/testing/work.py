@@ -15,6 +15,7 @@ from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.model.context import Context, StopReason
 from rowlock.model.durations import whole_ms
+from rowlock.model.error_text import handler_traceback
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
@@ -58,8 +59,8 @@ class RunningAttempts:
         self._running.pop(cast("Attempt", current.get()).token, None)
 
     def fail(self, error: BaseException, context: Context) -> None:
-        """Keep a handler's exception."""
-        self.failed.append((error, context))
+        """Keep a handler's exception. Its traceback starts at the handler."""
+        self.failed.append((error.with_traceback(handler_traceback(error)), context))
 
     def pop_failures(self) -> list[tuple[BaseException, Context]]:
         """Return the exceptions since the last call."""

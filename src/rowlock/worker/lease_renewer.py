@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
+from rowlock.model.log_labels import job_label
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import LeaseRef
 from rowlock.worker import fault_points
@@ -236,7 +237,7 @@ class LeaseRenewer:
         for service in self._services:
             for attempt in snapshot(service.held):
                 if attempt.task is task:
-                    return f"job {attempt.id} ({attempt.record.job!r})"
+                    return job_label(attempt.id, attempt.record.job, None, attempt.record.is_row)
         return None
 
 

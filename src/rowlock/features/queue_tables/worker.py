@@ -145,5 +145,5 @@ class ExhaustedRows(Service):
         self.health.record_success()
         if found:
             log.warning("%s: gave up %s without attempts left", self._name, counted(len(found), "row"))
-            self._resources.events.emit_moved(found, self.db.name, self._resources.tally)
+            self._resources.events.emit_moved(found, self.db.name, self._resources.tally, is_row=True)
         return self._pause_s if len(found) < MAX_EXHAUSTED else 0.0

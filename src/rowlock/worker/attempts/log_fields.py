@@ -19,7 +19,8 @@ class _WithFields:
         line: logging.LogRecord = self._make(*args, **more)
         attempt = current.get()
         if attempt is not None and line.name != "rowlock":  # Rowlock's logger passes these in `extra`
-            vars(line).update(job_fields(attempt.record.id, attempt.record.job, attempt.database))
+            record = attempt.record
+            vars(line).update(job_fields(record.id, record.job, attempt.database, record.is_row))
         return line
 
 

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rowlock.databases import current_schema
-from rowlock.model.log_labels import job_fields, job_label
+from rowlock.model.error_text import handler_traceback
+from rowlock.model.log_labels import job_fields, job_label, noun
 from rowlock.store.driver_errors import unavailable
 from rowlock.store.sessions.protocols import NO_CAP
 from rowlock.worker.monitoring.error_log import log, log_failure
@@ -22,24 +23,27 @@ if TYPE_CHECKING:
 def timeout_error(record: Claimed, stopped: BaseException | None, *, killed: bool) -> TimeoutError:
     """Return the error of a timeout. `stopped` is what the handler raised when it was stopped."""
     how = ", so its process was killed" if killed else ""
-    error = TimeoutError(f"the handler of job {record.job!r} did not end within {record.timeout_ms} ms{how}")
-    if not killed:
-        error.__cause__ = stopped  # its traceback shows where the handler was
+    kind = "subscription" if record.is_row else "job"
+    error = TimeoutError(f"the handler of {kind} {record.job!r} did not end within {record.timeout_ms} ms{how}")
+    if stopped is not None and not killed:
+        error.__cause__ = stopped.with_traceback(handler_traceback(stopped))  # shows where the handler was
     return error
 
 
 def log_failed(db: Database, record: Claimed, error: BaseException, *, dead: bool, still_runs: bool) -> None:
     """Log a failed attempt: as an error if the job is now dead, otherwise as a warning."""
+    fields = job_fields(record.id, record.job, db.name, record.is_row)
     log_failure(
         error,
         "%s: attempt %d%s failed%s%s",
-        job_label(record.id, record.job, db.name),
+        job_label(record.id, record.job, db.name, record.is_row),
         record.attempt,
         "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}",
         ", and its handler still runs" if still_runs else "",
-        "; the job is dead" if dead else "",
+        f"; the {noun(record.is_row)} is dead" if dead else "",
         level=logging.ERROR if dead else logging.WARNING,
-        extra={**job_fields(record.id, record.job, db.name), **({"rowlock_state": "dead"} if dead else {})},
+        extra={**fields, "rowlock_state": "dead"} if dead else fields,
+        from_handler=True,
     )
 
 
@@ -59,7 +63,7 @@ def log_undone(db: Database, record: Claimed, error: BaseException) -> None:
     """Log that an outage has rolled back the handler's transaction."""
     log.warning(
         "%s: attempt %d was undone, and isn't counted: %s",
-        job_label(record.id, record.job, db.name),
+        job_label(record.id, record.job, db.name, record.is_row),
         record.attempt,
         unavailable(db, error),
     )
@@ -67,15 +71,16 @@ def log_undone(db: Database, record: Claimed, error: BaseException) -> None:
 
 def log_lost(db: Database, record: Claimed, *, expired: bool) -> None:
     """Log a lost claim. `expired` says that this process didn't renew the lease in time."""
-    why = "somebody else has changed the job"
+    why = f"somebody else has changed the {noun(record.is_row)}"
     if expired:
         why = f"this process was suspended, or couldn't renew the lease, for the lease's {record.lease_ms / 1000:g} s"
     log.warning(
-        "%s: attempt %d lost its claim, since %s; another worker can have the job, and this "
+        "%s: attempt %d lost its claim, since %s; another worker can have the %s, and this "
         "attempt's result is discarded",
-        job_label(record.id, record.job, db.name),
+        job_label(record.id, record.job, db.name, record.is_row),
         record.attempt,
         why,
+        noun(record.is_row),
     )
 
 
@@ -83,8 +88,8 @@ def log_dropped(db: Database, record: Claimed, seconds: float, *, lost: bool) ->
     """Log that a handler has ended after its attempt was closed."""
     log.warning(
         "%s: the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
-        job_label(record.id, record.job, db.name),
+        job_label(record.id, record.job, db.name, record.is_row),
         record.attempt,
         seconds,
-        "another worker can have the job" if lost else "it had been settled as timed out",
+        f"another worker can have the {noun(record.is_row)}" if lost else "it had been settled as timed out",
     )

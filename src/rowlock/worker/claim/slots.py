@@ -292,7 +292,9 @@ class Slots:
         if state is State.DEAD or state is State.BLOCKED:
             record = attempt.record
             about = (record.id, record.job, record.queue, record.attempt, settlement.category)
-            event = Event(state.value, *about, state=state, database=self.db.name, error=cause.error)
+            event = Event(
+                state.value, *about, state=state, database=self.db.name, error=cause.error, is_row=record.is_row
+            )
             self.resources.events.gave_up(event, settlement.summary, logged=cause.logged)
 
     def lost(self, attempt: Attempt) -> None:
@@ -351,7 +353,7 @@ class Slots:
         if seconds is None and attempt.begun is not None:
             seconds = (attempt.ended or monotonic()) - attempt.begun
         about = (record.id, record.job, record.queue, record.attempt)
-        self.resources.events.emit(Event(name, *about, outcome, seconds, state, self.db.name))
+        self.resources.events.emit(Event(name, *about, outcome, seconds, state, self.db.name, is_row=record.is_row))
 
     # --- shutting down ------------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from typing import Any, cast
 from rowlock.errors import SafeError, SoftTimeout
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, Middleware, ProcessContext
-from rowlock.model.error_text import class_paths, full_summary, location
+from rowlock.model.error_text import class_paths, full_summary, handler_traceback, location
 from rowlock.model.group_registry import registered_groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
@@ -260,6 +260,7 @@ def _run_for_reply(function: Callable[[], None]) -> Ended:
         summary = cls.__module__, cls.__qualname__, full_summary(error) or ""
         if is_outcome(error):
             return Ended(summary, pickled)
-        return Ended(summary, pickled, location(error), "".join(traceback.format_exception(error)), class_paths(error))
+        text = "".join(traceback.format_exception(cls, error, handler_traceback(error)))
+        return Ended(summary, pickled, location(error), text, class_paths(error))
     exit_if_forked(pid, None)
     return Ended()

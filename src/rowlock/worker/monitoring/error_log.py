@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from rowlock.errors import DatabaseError, RowlockError, SafeError
-from rowlock.model.error_text import error_class, last_frame
+from rowlock.model.error_text import error_class, handler_traceback, last_frame
 from rowlock.store.types import error_number
 
 log = logging.getLogger("rowlock")
@@ -17,10 +17,15 @@ def log_failure(
     *args: object,
     level: int = logging.ERROR,
     extra: dict[str, object] | None = None,
+    from_handler: bool = False,
 ) -> None:
-    """Log an error with its traceback. This doesn't raise, whatever the exception's own methods do."""
+    """Log an error with its traceback. This doesn't raise, whatever the exception's own methods do.
+
+    With `from_handler`, the traceback starts at the user's function.
+    """
     try:
-        log.log(level, message, *args, exc_info=error, extra=extra, stacklevel=2)
+        info = (type(error), error, handler_traceback(error)) if from_handler and error is not None else error
+        log.log(level, message, *args, exc_info=info, extra=extra, stacklevel=2)
     except BaseException:  # noqa: BLE001 - a custom log handler or a broken exception class
         log.log(level, f"{message}; its traceback can't be shown", *args, extra=extra)  # noqa: G004
 

@@ -83,6 +83,8 @@ class Event:
     """For a `swept` event, the number of deleted rows."""
     error: BaseException | None = field(default=None, repr=False, compare=False)
     """For a `dead` event, the last attempt's exception. None after a crash, or if the handler returned an outcome."""
+    is_row: bool = False
+    """Whether `id` is that of a row in a queue table. Then `job` is the subscription's name."""
 
 
 class Events:
@@ -105,7 +107,9 @@ class Events:
             except BaseException as error:  # noqa: BLE001 - a failing listener never fails the record
                 self.log_once(listener, error, f"listener of {event.name!r}")
 
-    def emit_moved(self, records: Sequence[MovedJob], database: str, tally: Tally, *, rescued: bool = False) -> None:
+    def emit_moved(
+        self, records: Sequence[MovedJob], database: str, tally: Tally, *, rescued: bool = False, is_row: bool = False
+    ) -> None:
         """Count jobs that were requeued or ended without a handler, and call the listeners.
 
         For a job that has ended, the event is `settled`, as if a handler had ended it. Its outcome is `exhausted` if
@@ -117,7 +121,7 @@ class Events:
             def emit(name: str, outcome: str | None, record: MovedJob = record) -> None:
                 if self.wanted(name):
                     about = (record.id, record.job, record.queue, record.attempt)
-                    self.emit(Event(name, *about, outcome, state=record.state, database=database))
+                    self.emit(Event(name, *about, outcome, state=record.state, database=database, is_row=is_row))
 
             if rescued:
                 series.count_rescued()
@@ -130,7 +134,7 @@ class Events:
                 emit("settled", outcome)
             if record.state in (State.DEAD, State.BLOCKED):
                 about = (record.id, record.job, record.queue, record.attempt, record.category)
-                self.gave_up(Event(record.state.value, *about, state=record.state, database=database))
+                self.gave_up(Event(record.state.value, *about, state=record.state, database=database, is_row=is_row))
 
     def gave_up(self, event: Event, detail: str | None = None, *, logged: bool = False) -> None:
         """Emit the event for a dead or blocked job, and log an ERROR unless `logged` is true."""
@@ -138,12 +142,13 @@ class Events:
             log_failure(
                 event.error,
                 "%s is %s (%s): %s%s",
-                job_label(event.id, event.job, event.database),
+                job_label(event.id, event.job, event.database, event.is_row),
                 event.name,
                 event.outcome,
                 _REASONS.get(event.outcome, "it can't run"),
                 f": {detail}" if detail else "",
-                extra={**job_fields(event.id, event.job, event.database), "rowlock_state": event.name},
+                extra={**job_fields(event.id, event.job, event.database, event.is_row), "rowlock_state": event.name},
+                from_handler=True,
             )
         self.emit(event)
 
@@ -181,5 +186,9 @@ class Events:
         self._logged.add(id(hook))
         name = getattr(hook, "__qualname__", type(hook).__name__)
         log_failure(
-            error, "the %s %s failed; this doesn't affect the job, and further failures aren't logged", what, name
+            error,
+            "the %s %s failed; this doesn't affect the job, and further failures aren't logged",
+            what,
+            name,
+            from_handler=True,
         )

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Gen
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
+from rowlock.model.validation import counted
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.event_loop import new_event_loop
@@ -21,7 +22,7 @@ from rowlock.worker.process.endpoint.report import answers
 from rowlock.worker.process.endpoint.reporter import Reporter
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.gauges import gauges
-from rowlock.worker.process.signals import SIGNALS, exit_now, limit_exit
+from rowlock.worker.process.signals import SIGNALS, announce_stop, exit_now, limit_exit
 from rowlock.worker.process.supervision.child import Supervised, supervised
 from rowlock.worker.timeouts import end_all
 from rowlock.worker.worker import CUT_OFF_S, FLUSH_S, Worker
@@ -108,6 +109,7 @@ async def _serve(app: AppView, live: _Live, worker: Worker | None) -> bool:
             ready.append(f"http={live.http.address}")
         if worker is not None and not live.stopped.is_set():
             await live.unless_stopped(live.start(worker))
+            startup.log_plan(app, worker)
             ready.insert(0, f"queues={','.join(worker.queues)}")
         if not live.stopped.is_set():
             if live.endpoint is not None:
@@ -117,6 +119,9 @@ async def _serve(app: AppView, live: _Live, worker: Worker | None) -> bool:
         if worker is not None and not live.stopped.is_set():
             await live.unless_stopped(worker.finish())
     finally:
+        if SIGNALS.received and worker is not None and worker.running:
+            what = f"finishing {counted(worker.running, 'job')}, for up to {_grace_s(app):g} s"
+            announce_stop(what, hint=live.supervisor is None)  # only the supervisor counts a second signal
         stopping = [part.stop(_grace_s(app)) for part in (live.http, worker) if part is not None]
         ended = await asyncio.gather(*stopping)
         if live.http is not None:  # last, because jobs may use the ASGI app's resources

@@ -100,6 +100,13 @@ class Signals:
             return
 
 
+def announce_stop(what: str, *, hint: bool = True) -> None:
+    """Say on stderr what a shutdown waits for, and with `hint`, how to skip that. This is safe in a signal handler."""
+    how = "press Ctrl+C again" if os.isatty(2) else "send the signal again"
+    with suppress(OSError):  # Ctrl+C also ends the reader of a pipe
+        os.write(2, f"rowlock: {what}{f'; {how} to stop at once' if hint else ''}\n".encode())
+
+
 def limit_exit(code: int) -> None:
     """Make sure that the process exits soon. Python would wait forever for a thread that isn't a daemon."""
 

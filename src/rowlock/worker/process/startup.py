@@ -14,6 +14,7 @@ from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
+from rowlock.store.driver_errors import where
 from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
@@ -27,7 +28,7 @@ from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import Pauses
 from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.process.http import application
-from rowlock.worker.registry import served_databases
+from rowlock.worker.registry import served_databases, slots_of
 from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded, end_all, no_answer
 from rowlock.worker.worker import Worker
@@ -132,6 +133,21 @@ def refuse_green_threads() -> None:
             f"{library} has monkey-patched this process, and a worker needs real threads to renew its leases. "
             f"Enqueueing works here. Run the worker with `rowlock run`, and patch only in the web server's entry point"
         )
+
+
+def log_plan(app: AppView, worker: Worker) -> None:
+    """Log each database with its slots and jobs, so that a wrong URL or a forgotten `include` is visible."""
+    for name, db in app.databases.items():
+        served = worker.served.get(name, ())
+        slots = {queue: slots_of(app, queue) for queue in served}
+        slots |= {queue: size for each in worker.consumers[name] for queue, size in each.slots.items()}
+        if db.tenant is not None or not slots:
+            continue
+        queues = ", ".join(f"{counted(size, 'slot')} for {queue!r}" for queue, size in slots.items())
+        jobs = sorted({job.name for job in worker.jobs[name].jobs if job.queue in served})
+        more = f" and {len(jobs) - MAX_NAMED} more" if len(jobs) > MAX_NAMED else ""
+        named = f"; {counted(len(jobs), 'job')}: {', '.join(jobs[:MAX_NAMED])}{more}" if jobs else ""
+        log.info("database %r (%s): %s%s", name, where(db), queues, named)
 
 
 def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:

@@ -130,7 +130,7 @@ class Suspects:
             for each in records
         ]
         resources = self._slots.resources
-        resources.events.emit_moved(exhausted, self._slots.db.name, resources.tally)
+        resources.events.emit_moved(exhausted, self._slots.db.name, resources.tally, is_row=True)
 
     # --- starts that an outage interrupted ------------------------------------------------------------------------
 

@@ -133,7 +133,7 @@ class LockSession(HandlerTransaction):
                 self.sync.rollback()
                 if not refused and not self._is_transient(error):
                     log.warning(
-                        "job %s (%r): the database refuses to settle it as %s (%s). Rowlock tries again in %g s",
+                        "row %s (%r): the database refuses to settle it as %s (%s). Rowlock tries again in %g s",
                         settlement.id,
                         self.records[settlement.id].job,
                         settlement.outcome,

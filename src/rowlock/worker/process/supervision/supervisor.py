@@ -27,7 +27,7 @@ from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
 from rowlock.worker.process.endpoint.server import Endpoint
-from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S, HANDLED
+from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S, HANDLED, announce_stop
 from rowlock.worker.process.supervision.child import (
     ABORT,
     ALONE,
@@ -314,6 +314,7 @@ class Supervisor:
         now = monotonic()
         if self._stopping is None:
             self._stopping = number, now
+            announce_stop("waiting for the worker processes")
             self._end_all()
         elif self._stopping[0] == number and now - self._stopping[1] < DUPLICATE_SIGNAL_S:
             return
