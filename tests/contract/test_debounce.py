@@ -543,3 +543,31 @@ def test_bad_options_are_refused(ping: Any, options: dict[str, Any], message: st
     # contract: E10
     with pytest.raises(EnqueueValueError, match=message):
         ping.using(**options).enqueue()
+
+
+def test_a_successor_is_found_shown_and_reported(t: TestApp, index: Indexer) -> None:  # contract: O8
+    def held() -> list[tuple[int | None, str]]:
+        return [(each.job_id, each.summary) for each in t.app.status().problems if each.kind == "held_successor"]
+
+    index.during[1] = lambda: Retry(after="6h")
+    id = index.enqueue(1).id
+    drain_after(t, 5)
+    index.enqueue({"n": 27182, "name": "Müller"})
+    drain_after(t, 60)
+    for timeout in (None, 60):
+        assert [each.id for each in t.jobs.list(search="reindex n=27182 MÜLLER", timeout=timeout).items] == [id]
+    assert t.jobs.list(search="27182 Smith").items == t.jobs.list(search="27182", search_payloads=False).items == []
+    assert t.jobs.list(search="priority").items == []
+    t.jobs.cancel(search="27182")
+    assert (t.jobs.get(id).state, held()) == ("pending", [])
+    ada = Visitor(t.app.dashboard(authorize=by_name))
+    assert f"reindex {id}" in ada.text("/jobs?search=27182")
+    assert "27182" not in ada.text(f"/jobs/{id}")
+    assert "27182" in ada.text(f"/jobs/{id}?show=arguments").partition("Arguments of its successor")[2]
+    t.advance(540)
+    assert held() == [
+        (id, f"1 debounced call waits, the oldest for 10 min, behind job {id} (reindex), which is retrying")
+    ]
+    t.jobs.cancel(id)
+    assert held() == [(None, "1 debounced call waits, the oldest for 10 min, although its job has ended")]
+    assert (t.drain(), held()) == (1, [])

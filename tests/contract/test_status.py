@@ -229,4 +229,88 @@ def test_the_pages_of_a_schedule_show_its_skipped_runs(app: App, table: JobTable
     assert "It is not due before" in page
     assert "4111" not in page
     app.schedules.pause("nightly")
-    assert "skipping_schedule" not in kinds(app)
+    assert kinds(app) == {"retrying": False, "paused_schedule": False}
+
+
+def park(app: App, table: JobTable, count: int, *, lock: str | None = None, limit: str | None = None) -> list[int]:
+    key = wait_list_of(**CHARGE, lock=lock, limit=limit).wait_key
+    names = {"lock_name": lock, "limit_name": limit, "wait_key": key}
+    execute(app, schema.wait_list.insert().values(**CHARGE, **names, opens_at=ago()))
+    return table.add(count, **CHARGE, **names, run_at=ago(minutes=10))
+
+
+def test_a_limit_or_lock_that_holds_jobs_back_is_named(app: App, table: JobTable) -> None:  # contract: O8
+    def said(**options: Any) -> list[tuple[str, bool]]:
+        return [
+            (each.summary, each.needs_attention) for each in app.status(**options).problems if each.kind != "backlog"
+        ]
+
+    heartbeat(app)
+    [first, _] = park(app, table, 2, limit="bank:ann@example.com")
+    park(app, table, 1, limit="bank:bo@example.com")
+    park(app, table, 1, lock="cy@example.com")
+    waiting = "with 3 jobs waiting for up to 10 min"
+    assert said() == [(f"Limit 'bank' isn't declared by any worker, {waiting}", True)]
+    execute(app, schema.limit.insert().values(name="bank", concurrency=2))
+    assert (said(), said(max_wait="1h")) == ([(f"Limit 'bank' is full (2 at once), {waiting}", True)], [])
+    limit, backlog = app.status().problems
+    assert (limit.job_id, backlog.advice.partition(": ")[2]) == (first, "3 for limit 'bank', 1 for a lock.")
+    assert "example.com" not in repr((limit, backlog))
+    app.limits.set("bank", concurrency=0)
+    assert said(max_wait="1h") == [(f"Limit 'bank' is set to 0, {waiting}", False)]
+    ada = Visitor(app.dashboard(authorize=by_name))
+    assert f"Limit 'bank' is set to 0, {waiting}" in ada.text("/")
+    app.queues.pause("billing")
+    assert ("Limit 'bank' is set to 0", False) in said()
+
+
+def test_a_batch_that_cannot_end_is_reported(app: App, table: JobTable) -> None:  # contract: O8
+    def stuck() -> list[str]:
+        return [each.summary for each in app.status().problems if each.kind == "stuck_batch"]
+
+    with app.batch(then=charge) as batch:
+        first, last = (charge.using(batch=batch).enqueue().id for _ in range(2))
+    execute(app, schema.batch.update().values(created_at=ago(hours=1)))
+    assert stuck() == []
+    table.change(first, state="blocked", error_category="unknown_job")
+    assert stuck() == [f"Batch {batch.id} (then charge) stays open because of a blocked job"]
+    assert stuck()[0] in Visitor(app.dashboard(authorize=by_name)).text("/batches")
+    execute(app, schema.batch.update().values(waits_for=last))
+    execute(app, schema.job.update().values(state="succeeded", finished_at=ago()))
+    assert stuck() == []
+    table.change(last, finished_at=ago(minutes=2))
+    assert stuck() == [f"Batch {batch.id} (then charge) stays open although all jobs have ended"]
+
+
+def test_rows_of_queue_tables_do_not_wait_silently(app_factory: Any, database: Database) -> None:  # contract: O8
+    live = Live(app_factory, database)
+    mail, bare = Queue(live, "lease", "group", "attempt", "run_at"), Queue(live, "lease", name="bare")
+
+    def handle(body: str) -> None: ...
+
+    mail.subscribe(fifo=True)(handle)
+    bare.subscribe()(handle)
+    live.store.run(write_alive, "host:1", "1", {"mail": 1, "bare": 1})
+    mail.add("due", kind="bo", run_at=ago())
+    mail.add("not first", kind="bo", run_at=ago(days=-1))
+    mail.add("alone", kind="cy", run_at=ago(days=-1))
+    [head] = mail.add("first", kind="ann", run_at=ago(hours=-3))
+    assert kinds(live.app) == {}
+    mail.add("a", "b", kind="ann", run_at=ago())
+    [held] = live.app.status().problems
+    assert held.summary == f"2 due rows of 'mail' wait in 1 FIFO group: row {head} comes first, and is due in 3 h"
+    bare.add("c")
+    assert (held.needs_attention, kinds(live.app, max_wait="4h")) == (True, {"held_group": False, "backlog": False})
+    live.store.run(add, {("bare", "bare"): Counters(1)})
+    assert kinds(live.app) == {"held_group": True}
+
+
+@pytest.mark.databases("sqlite", reason="D1: the page doesn't depend on the database")
+def test_a_blocked_job_offers_a_replay_first_only_if_it_can_run(app: App, table: JobTable) -> None:  # contract: D1
+    known = charge.enqueue().id
+    [unknown] = table.add(1, **CHARGE)
+    execute(app, schema.job.update().values(state="blocked", error_category="schema_mismatch"))
+    ada = Visitor(app.dashboard(authorize=by_name))
+    assert "Replay runnable Replay Purge…" in ada.text(f"/jobs/{known}")
+    assert "Purge… Replay anyway" in ada.text(f"/jobs/{unknown}")
+    assert 'class="first"' not in ada.get(f"/jobs/{unknown}").text

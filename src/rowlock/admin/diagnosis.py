@@ -12,6 +12,7 @@ from operator import attrgetter
 
 from sqlalchemy.engine import Connection
 
+from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.queues import QueueInfo, job_queues, table_queues
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
@@ -19,7 +20,7 @@ from rowlock.model.settlement import MAX_TIMEOUTS, State
 from rowlock.model.validation import counted
 from rowlock.store import history, workers
 from rowlock.store.admin.failures import Failure, failures
-from rowlock.store.admin.stalled import MAX_FOUND, held_locks, overruns, unknown_due
+from rowlock.store.admin.stalled import MAX_FOUND, held_locks, overruns, parked_jobs, unknown_due
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
@@ -45,6 +46,7 @@ class Diagnosis:
             self._totals = history.totals(conn, db, QUARTERS)
         self.queues += table_queues(conn, db, app, tuple(State))
         self._now = database_now(conn, db)
+        self._parked = parked_jobs(conn, db, self._now) if any(each.pending.due for each in self.queues) else []
         self.slots = workers.live_slots(self.workers)
         self._served = set(self.slots)
 
@@ -58,6 +60,7 @@ class Diagnosis:
         if served := waiting & self._served:
             yield from self._unknown_jobs(served)
             yield from self._held_locks(served)
+        yield from limit_problems(self._conn, self._db, self._parked, self._now, self._max_wait)
         yield from self._overruns()
         yield from self._failure_rates()
         yield from self._retrying()
@@ -111,13 +114,26 @@ class Diagnosis:
                 count=due,
             )
         elif name in self._served and oldest is not None and self._older(oldest, self._max_wait):
-            slots = self.slots[name]
-            advice = "Add workers or raise the queue's concurrency, and check for slow handlers."
-            if not queue.table and queue.running < slots / 2:
-                advice = f"It uses {queue.running} of {counted(slots, 'slot')}, so check for a lock or a limit."
-            yield Problem(
-                ProblemKind.BACKLOG, f"Queue {name!r} is behind: {self._due(queue)}", advice, command, count=due
-            )
+            summary = f"Queue {name!r} is behind: {self._due(queue)}"
+            yield Problem(ProblemKind.BACKLOG, summary, self._why_behind(queue), command, count=due)
+        elif due and oldest is None and name in self._served and not any(each.queue == name for each in self._totals):
+            # Rows without `run_at` have no age, so only the lack of attempts can show that they are stuck.
+            summary = f"Queue {name!r} has reported no attempt for 15 min, and {self._due(queue)}"
+            advice = "If this lasts, check the workers' logs, and whether another session has locked the rows."
+            yield Problem(ProblemKind.BACKLOG, summary, advice, command, needs_attention=False, count=due)
+
+    def _why_behind(self, queue: QueueInfo) -> str:
+        causes, slots = Counter[str](), self.slots[queue.name]
+        for each in self._parked:
+            if each.queue == queue.name:
+                causes["a lock" if each.limit is None else f"limit {each.limit!r}"] += each.jobs
+        if causes.total() >= queue.pending.due / 2:
+            waiting = ", ".join(f"{jobs:,} for {cause}" for cause, jobs in causes.most_common(MAX_FOUND))
+            return f"More workers won't help the jobs that wait: {waiting}."
+        if not queue.table and queue.running < slots / 2:
+            explain = f"`{self._db.program} jobs explain` says what a job waits for"
+            return f"It uses only {queue.running} of {counted(slots, 'slot')}. {explain}."
+        return "Add workers or raise the queue's concurrency, and check for slow handlers."
 
     def _how_to_serve(self, queue: QueueInfo) -> str:
         if queue.workers is not None:

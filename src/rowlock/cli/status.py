@@ -29,7 +29,8 @@ def status(
     """Say what is wrong, and what to do about it. The exit code is 1 if something needs a person.
 
     It checks all databases and queue tables for missing workers, unserved and paused queues, old backlog, hanging
-    lock holders, a high failure rate, retrying, dead and blocked jobs, and late schedules.
+    lock holders, full limits, stuck batches, a high failure rate, retrying, dead and blocked jobs, and schedules that
+    are late or skip their runs.
 
     \b
     Examples:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any, ClassVar, NamedTuple, Protocol
 
@@ -102,6 +102,10 @@ class StoreFeature:
     def job_set(self, id: int) -> JobSet:
         """Return the set of jobs with this id, such as a batch's members, for filtering `app.jobs`."""
         raise NotImplementedError
+
+    def search(self, conn: Connection, db: SqlContext, matches: Callable[[str], bool]) -> Collection[int]:
+        """Return the jobs that a search in arguments also lists, because a text in this feature's rows `matches`."""
+        return ()
 
     def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
         """Return the fields that this feature fills in the `JobRecord` of `app.jobs.get`."""

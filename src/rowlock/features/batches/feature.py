@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Table
@@ -13,13 +14,17 @@ from typing_extensions import override
 from rowlock.errors import WrongDatabase
 from rowlock.features.batches import sql
 from rowlock.features.batches.callbacks import ROW_FORMAT
+from rowlock.features.batches.problems import problems
 from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store import schema
+from rowlock.store.database import Database
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, Requests
 from rowlock.store.types import Claimed
+from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
 
 if TYPE_CHECKING:
@@ -65,6 +70,10 @@ class BatchesFeature(Feature):
             return None
         clause = f"until it is replayed or purged, it keeps batch {', '.join(map(str, ids))} open"
         return clause, {"keeps_open": ids}
+
+    @override
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
+        return list(problems(conn, db))
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

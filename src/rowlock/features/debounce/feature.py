@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.debounce import sql
+from rowlock.features.debounce import sql, successors
 from rowlock.features.debounce.call import CallStatus
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import applied_to, last_call
+from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store import schema
+from rowlock.store.database import Database
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import EnqueueWrites, Requests
+from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
 
 if TYPE_CHECKING:
@@ -44,12 +47,17 @@ class DebounceFeature(Feature):
         return [debouncer]
 
     @override
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
+        return list(successors.problems(conn, db, max_wait))
+
+    @override
+    def search(self, conn: Connection, db: SqlContext, matches: Callable[[str], bool]) -> Collection[int]:
+        return successors.predecessors_matching(conn, db, matches)
+
+    @override
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
         job = sql.job_and_key(conn, job_id) if state in {State.PENDING, State.RUNNING} else None
-        if job is None or job.key is None:
-            return None
-        rows = [row for row in sql.rows_of(conn, [sql.key_hash(job.key)]) if json.dumps(job.job) in row.job_names]
-        if (last := last_call(rows)) is None:
+        if job is None or job.key is None or (last := last_call(sql.rows_of_job(conn, job_id))) is None:
             return None
         if applied_to(last) is not None:
             if job.wait_key not in {sql.HELD, sql.HELD_AGAIN}:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Annotated, Any, TypeVar
@@ -18,7 +19,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import IS_CANCELLED, uncached
+from rowlock.store.types import IS_CANCELLED, as_str, uncached
 from rowlock.store.utc_datetime import LATEST, Instant
 
 T = TypeVar("T", int, str)
@@ -200,6 +201,13 @@ def job_and_key(conn: Connection, id: int) -> Any:
     """Return a job's name, key, wait key and time of claim, or None if it is deleted."""
     c = schema.job.c
     return conn.execute(select(c.job, c.key, c.wait_key, c.claimed_at).where(c.id == id)).first()
+
+
+def rows_of_job(conn: Connection, id: int) -> list[Any]:
+    """Return the rows of a job's name and key, as `rows_of` does."""
+    if (job := job_and_key(conn, id)) is None or job.key is None:
+        return []
+    return [row for row in rows_of(conn, [key_hash(as_str(job.key))]) if json.dumps(as_str(job.job)) in row.job_names]
 
 
 def update_job(conn: Connection, id: int, values: Mapping[str, object]) -> None:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
+from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription
+from rowlock.model.problems import Problem
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.consumer import Consumer, ConsumerFeature
@@ -44,6 +47,14 @@ class QueueTablesFeature(ConsumerFeature):
                 partial(_finding, each),
                 partial(count_rows, each),
             )
+
+    @override
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
+        if not (fifos := [each for each in subscriptions_of(app) if each.fifo and each.database == db.name]):
+            return ()
+        from rowlock.features.queue_tables.problems import fifo_problems
+
+        return [problem for each in fifos for problem in fifo_problems(each, conn, db, max_wait)]
 
     @override
     def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:

@@ -223,7 +223,7 @@ def _is_same_call(one: Definition, other: Definition) -> bool:
 
 
 def problems(conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT) -> list[Problem]:
-    """Return the changed, broken, late and skipping schedules. Those with the same cause are one problem."""
+    """Return the changed, broken, late, skipping and paused schedules. Each cause is one problem."""
     resolver, now = Resolver(app, db), database_now(conn, db)
     found = [
         _change_problem(each.name, rows)
@@ -247,14 +247,20 @@ def problems(conn: Connection, db: Database, app: AppView, max_wait: timedelta =
         summary = f"{'is' if count == 1 else 'are up to'} {about(now - (row.next_at or now))} late"
         advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
         found.append(_problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
-    return [*found, *_skipping(conn, db, resolver, now, max_wait)]
+    aliases = {name for each in resolver.declared for name in each.names[1:]}
+    if paused := sql.paused(conn, aliases):
+        count, row = paused
+        summary = f"{'is' if count == 1 else 'are'} paused"
+        advice = "A paused schedule leaves its runs out. Resume it when the reason is gone."
+        problem = _problem(db, ProblemKind.PAUSED_SCHEDULE, row, count, summary, advice)
+        found.append(replace(problem, needs_attention=False))
+    return [*found, *_skipping(conn, db, aliases, now, max_wait)]
 
 
 def _skipping(
-    conn: Connection, db: Database, resolver: Resolver, now: datetime, max_wait: timedelta
+    conn: Connection, db: Database, aliases: set[str], now: datetime, max_wait: timedelta
 ) -> Iterator[Problem]:
     """Report the schedules that skip runs because of an active job, and name the oldest of these jobs."""
-    aliases = {name for each in resolver.declared for name in each.names[1:]}
     rows = [row for row in sql.skipping(conn, MIN_SKIPPED) if row.name not in aliases]
     jobs = listed(conn, db, [row.last_id for row in rows if row.last_id is not None])
     if not (active := {job.id: job for job in jobs if job.state in sql.ACTIVE}):

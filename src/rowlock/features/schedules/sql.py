@@ -214,6 +214,13 @@ def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tu
     return (conn.execute(select(func.count()).where(*where)).scalar_one(), oldest[0]) if oldest else None
 
 
+def paused(conn: Connection, exclude: Collection[str]) -> tuple[int, ScheduleRow] | None:
+    """Return the number of paused schedules without these names, and the one that was paused first, or None."""
+    where = (c.next_at.is_(None), c.paused_at.is_not(None), c.id.not_in([id_of(name) for name in exclude]))
+    first = _rows(conn, _SELECT.where(*where).order_by(c.paused_at).limit(1))
+    return (conn.execute(select(func.count()).where(*where)).scalar_one(), first[0]) if first else None
+
+
 def skipping(conn: Connection, at_least: int) -> list[ScheduleRow]:
     """Return the active schedules that have skipped this many runs in a row, the 250 with the most."""
     where = (text("skipped > 0"), c.skipped >= at_least, c.next_at.is_not(None))  # the first selects the partial index

@@ -118,6 +118,14 @@ class Filter:
         return replace(self, batch=None)
 
 
+def with_features(conn: Connection, db: SqlContext, filter: Filter) -> Filter:
+    """Return the filter for a list. Its search also finds jobs through features, such as by a debounced successor."""
+    if (search := filter.search) is None or not search.payloads or search.also is not None:
+        return filter
+    also = tuple(id for feature in db.features for id in feature.search(conn, db, search.is_in))
+    return replace(filter, search=replace(search, also=also))
+
+
 def no_record(db: SqlContext, id: int) -> NotFound:
     """Return the error for an id that no job has."""
     return NotFound(f"no job has the id {id} in database {db.name!r}; an id is what enqueue returned")
@@ -155,7 +163,7 @@ def list_(
 
     Only ids greater than `above` are searched.
     """
-    before = MAX_ID if after is None else after
+    before, filter = MAX_ID if after is None else after, with_features(conn, db, filter)
     newer = [column("id") > above] if above else []  # `id > 0` would make the planner use the primary key
     wanted = conditions(conn, db, filter) + newer
     following: int | None = None

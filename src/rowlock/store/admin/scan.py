@@ -16,7 +16,17 @@ from rowlock.model.settlement import Phase, State
 from rowlock.store import schema
 from rowlock.store.admin.by_state import newest
 from rowlock.store.admin.counts import table_of
-from rowlock.store.admin.records import MAX_ID, Filter, JobRecord, Page, conditions, in_phase, list_, list_among
+from rowlock.store.admin.records import (
+    MAX_ID,
+    Filter,
+    JobRecord,
+    Page,
+    conditions,
+    in_phase,
+    list_,
+    list_among,
+    with_features,
+)
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
@@ -49,7 +59,7 @@ def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after:
     """Return a page as `list_` does, but stop before the time limit. Every call reads at least one window of jobs."""
     if _is_indexed(db, filter):
         return list_(conn, db, filter, limit=limit, after=after)
-    c, deadline = schema.job.c, monotonic() + timeout_s
+    c, deadline, filter = schema.job.c, monotonic() + timeout_s, with_features(conn, db, filter)
     state = None if filter.state is State.SUCCEEDED else filter.state
     before, size = MAX_ID if after is None else after, STATE_WINDOW if state else FILTER_WINDOW
     if filter.search is not None:
@@ -105,7 +115,7 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
     States with many jobs are counted again with a larger sample, for as long as that fits in the time limit.
     """
     deadline, now = monotonic() + timeout_s, database_now(conn, db)
-    state = column("state", Text)
+    state, filter = column("state", Text), with_features(conn, db, filter)
     phases = [((state == State.PENDING.value) & in_phase(each, now), each.value) for each in Phase]
     matches = and_(true(), *conditions(conn, db, replace(filter.without_job_set(), state=None, phase=None)))
     jobs = select(case((matches, case(*phases, else_=state))).label("matched"))

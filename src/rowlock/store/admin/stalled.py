@@ -1,4 +1,4 @@
-"""Find jobs that wait although their queue has a worker: for a lock, a timed-out handler, or code that knows them."""
+"""Find jobs that wait despite a worker: for a lock, a limit, a timed-out handler, or code that knows them."""
 
 from __future__ import annotations
 
@@ -38,6 +38,18 @@ class HeldLock(NamedTuple):
     held: timedelta
     timeout: timedelta
     waiting: int
+
+
+class Parked(NamedTuple):
+    """The due jobs of one wait list."""
+
+    queue: str
+    limit: str | None
+    """The limit that they wait for, without the value of its `per`. None if they wait for a lock."""
+    jobs: int
+    oldest: datetime
+    id: int
+    """The lowest id among them."""
 
 
 class UnknownVersion(NamedTuple):
@@ -101,6 +113,25 @@ def held_locks(
             found.append(HeldLock(row.id, row.job, held, from_ms(row.timeout_ms), waiting))
         if len(found) == MAX_FOUND:
             break
+    return found
+
+
+def parked_jobs(conn: Connection, db: SqlContext, now: datetime) -> list[Parked]:
+    """Return the wait lists that have due jobs, except in paused queues."""
+    c, found = schema.wait_list.c, list[Parked]()
+    unpaused = select(c.wait_key, c.queue, c.lock_name, c.limit_name).where(
+        c.queue.not_in(select(schema.pause.c.queue))
+    )
+    lists = {row.wait_key: row for row in fetch(conn, unpaused)}
+    statement = text(
+        f"SELECT wait_key, count(*) AS jobs, min(run_at) AS oldest, min(id) AS id FROM {table_of(db, State.PENDING)}"
+        " AND queue = :queue AND wait_key > '' AND run_at <= :now GROUP BY wait_key"
+    )
+    for queue in sorted({row.queue for row in lists.values()}):
+        for row in fetch(conn, statement, {"queue": queue, "now": db.dialect.to_db(now)}):
+            if (waits_for := lists.get(row.wait_key)) is not None:
+                limit = None if waits_for.lock_name else (waits_for.limit_name or "").partition(":")[0]
+                found.append(Parked(queue, limit, row.jobs, db.dialect.from_db(row.oldest) or now, row.id))
     return found
 
 

@@ -26,11 +26,19 @@ class TextSearch:
 
     words: tuple[str, ...]
     payloads: bool
+    also: tuple[int, ...] | None = None
+    """The ids of jobs that match through the rows of a feature. None until `with_features` has looked them up."""
 
     def condition(self, db: SqlContext) -> ColumnElement[bool]:
         """Return the condition that each word is the job's id, or a substring of one of its columns."""
         columns = _COLUMNS + (_PAYLOAD_COLUMNS if self.payloads else ())
-        return and_(*(_matches(db, columns, word) for word in self.words))
+        own = and_(*(_matches(db, columns, word) for word in self.words))
+        return or_(own, column("id", BigInteger).in_(self.also)) if self.also else own
+
+    def is_in(self, text: str) -> bool:
+        """Return whether each word is a substring of this text, by the same rules."""
+        folded = text.translate(_lowercase())
+        return all(any(each.translate(_lowercase()) in folded for each in _spellings(word)) for word in self.words)
 
 
 def id_of(word: str) -> int | None:
@@ -58,6 +66,11 @@ def _spellings(word: str) -> list[str]:
 def _fold(character: str) -> str:
     upper = character.upper()
     return (upper if len(upper) == 1 else character).lower()[0]
+
+
+@cache
+def _lowercase() -> dict[int, str]:
+    return {ord(each): lower for lower, variants in _variants().items() for each in variants}
 
 
 @cache

@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store
+from rowlock.features.batches.problems import problems
 from rowlock.store.db import in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.jobs import job_rows
@@ -14,7 +15,10 @@ from rowlock.web.pages.parameters import PAGE, whole_number
 def batches(page: PageContext) -> Response:
     """List the batches, the newest first."""
     found = page.db.run(batch_store.newest, whole_number(page.param("after")), PAGE + 1)
-    return page.render("batches.html", batches=found[:PAGE], next=found[PAGE - 1].id if len(found) > PAGE else None)
+    stuck = page.db.run(lambda conn, db: list(problems(conn, db)))
+    return page.render(
+        "batches.html", problems=stuck, batches=found[:PAGE], next=found[PAGE - 1].id if len(found) > PAGE else None
+    )
 
 
 def batch(page: PageContext) -> Response:

@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_by
 from rowlock.features.batches import sql as batch_store
+from rowlock.features.debounce.successors import arguments_after
 from rowlock.features.steps.inspection import of_job
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import Phase, State
@@ -70,8 +71,13 @@ def job(page: PageContext) -> Response:
         stored["Arguments"] = readable(records.payload(id, database=page.database))
         if (result := records.result(id, database=page.database)) is not None:
             stored["Result"] = readable(result)
+        if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
+            stored["Arguments of its successor"] = readable(newer)
     saved = page.db.run(of_job, id, values=bool(stored))
     phase = phase_of(record, page.db.run(database_now))
+    # Replaying a job that this program can't run would only block it again.
+    cannot_run = why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
+    actions = actions_for(record.state, is_due=phase is Phase.DUE)
     return page.render(
         "job.html",
         record=record,
@@ -85,5 +91,7 @@ def job(page: PageContext) -> Response:
         limit=from_ms(record.timeout_ms),
         headers=headers(record),
         batches=page.db.run(batch_store.of_record, id),
-        actions=actions_for(record.state, is_due=phase is Phase.DUE),
+        actions=["purge", "replay"] if cannot_run else actions,
+        cannot_run=cannot_run,
+        has_successor="successor" in why.facts,
     )

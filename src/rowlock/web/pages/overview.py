@@ -62,5 +62,13 @@ def _address(page: PageContext, problem: Problem) -> str:
             return page.url("/failures")
         case ProblemKind.CHANGED_SCHEDULE | ProblemKind.BROKEN_SCHEDULE | ProblemKind.LATE_SCHEDULE:
             return page.url("/schedules")
+        case ProblemKind.HELD_SUCCESSOR:
+            return page.url(f"/jobs/{problem.job_id}" if problem.job_id else "/workers")
+        case ProblemKind.PAUSED_SCHEDULE:
+            return page.url("/schedules")
+        case ProblemKind.FULL_LIMIT:
+            return page.url("/limits")
+        case ProblemKind.STUCK_BATCH:
+            return page.url("/batches")
         case _:
             return page.url("/queues")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import nullcontext
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy import ColumnElement
@@ -13,11 +13,25 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.fifo import first_of_group
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.features.queue_tables.sql.time_precision import aware, passed
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count
 from rowlock.store.db import SqlContext, savepoint
+from rowlock.store.dialects.base import fetch
+
+MAX_GROUPS = 100
+"""The number of a FIFO's delayed groups that are checked."""
+
+
+class HeldGroup(NamedTuple):
+    """A FIFO group's first row, which isn't due `until` a time, and the due rows behind it."""
+
+    id: Any
+    until: datetime
+    due: int
+    oldest: datetime | None
 
 
 def count_rows(
@@ -36,6 +50,29 @@ def count_rows(
             raise
         return None
     return [each for each in found if each.count and each.state in states]
+
+
+def held_groups(subscription: Subscription[Any], conn: Connection, db: SqlContext) -> list[HeldGroup]:
+    """Return the groups of a FIFO whose due rows wait behind a delayed row, the longest delay first."""
+    queue = TableQueue(db, subscription, Timing(0, 0))
+    group, run_at = queue.column("group"), queue.column("run_at")
+    if group is None or run_at is None:
+        return []
+    future = _future(db, run_at)
+    heads = sa.select(group, queue.id, run_at).where(*queue.open, future, *first_of_group(db, queue))
+    behind = sa.select(group, sa.func.count(), sa.func.min(run_at)).where(*queue.open, ~future).group_by(group)
+    try:
+        with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
+            first = fetch(conn, heads.order_by(run_at.desc()).limit(MAX_GROUPS))
+            due = fetch(conn, behind.where(group.in_([row[0] for row in first]))) if first else []
+    except DBAPIError as error:  # `count_rows` reports an unreadable table
+        if error.connection_invalidated:
+            raise
+        return []
+    except (TypeError, ValueError):  # SQLite can store a value that isn't a timestamp
+        return []
+    rows = {name: (count, aware(oldest)) for name, count, oldest in due}
+    return [HeldGroup(id, until, *rows[name]) for name, id, at in first if name in rows and (until := aware(at))]
 
 
 def _unfinished(conn: Connection, db: SqlContext, queue: TableQueue) -> list[Count]:

@@ -1,0 +1,54 @@
+"""Report the limits that keep jobs from starting."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+from operator import attrgetter
+
+from sqlalchemy.engine import Connection
+
+from rowlock.model.durations import about
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.validation import counted
+from rowlock.store.admin.stalled import Parked
+from rowlock.store.db import SqlContext
+from rowlock.store.jobs.capacity import LimitValues, read_numbers
+
+
+def limit_problems(
+    conn: Connection, db: SqlContext, parked: Sequence[Parked], now: datetime, max_wait: timedelta
+) -> Iterator[Problem]:
+    """Yield a problem for each limit that lets no job start, or that a job has waited for longer than `max_wait`."""
+    limits = read_numbers(conn, db)
+    for name in sorted(limits.keys() | {each.limit for each in parked if each.limit}):
+        lists, values = [each for each in parked if each.limit == name], limits.get(name)
+        first, count = min(lists, key=attrgetter("oldest"), default=None), sum(each.jobs for each in lists)
+        is_late = first is not None and now - first.oldest > max_wait
+        command = ("jobs", "explain", str(first.id)) if first else ()
+        if values is None:
+            state, advice = "isn't declared by any worker", "Start a worker that declares it with `app.limit`."
+        elif values.is_set and 0 in (values.concurrency, values.rate):
+            state, advice = "is set to 0", "Reset it when the reason is gone. The audit log says who set it."
+            command = ("limits", "reset", name)
+        elif is_late:
+            state, advice = f"is full ({_allowed(values)})", "Raise it, or enqueue less. More workers won't help."
+        else:
+            continue
+        waiting = f", with {counted(count, 'job')} waiting for up to {about(now - first.oldest)}" if first else ""
+        yield Problem(
+            ProblemKind.FULL_LIMIT,
+            f"Limit {name!r} {state}{waiting}",
+            advice,
+            command,
+            needs_attention=is_late,
+            count=count,
+            job_id=first.id if first else None,
+        )
+
+
+def _allowed(values: LimitValues) -> str:
+    allowed = [] if values.concurrency is None else [f"{values.concurrency:,} at once"]
+    if values.rate is not None:
+        allowed.append(f"{values.rate:,} in {about(timedelta(milliseconds=values.every_ms or 0))}")
+    return ", ".join(allowed)

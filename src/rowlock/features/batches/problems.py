@@ -1,0 +1,58 @@
+"""Find the batches whose callbacks won't be enqueued without a person."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.batches.sql import NOT_ENDED
+from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.settlement import State
+from rowlock.model.validation import counted
+from rowlock.store.admin.counts import table_of
+from rowlock.store.db import SqlContext, database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.types import as_str, one_of
+
+MAX_CHECKED = 1_000
+"""The number of open batches, and of blocked jobs, that are checked."""
+GRACE = timedelta(minutes=1)
+"""How long after its last job a batch may still be open, before that is reported."""
+
+
+def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
+    """Report the batches with a callback that wait for a blocked job, or that no worker ends."""
+    oldest = f"""
+SELECT id, job, waits_for, created_at FROM rowlock_batch {db.dialect.force_index("rowlock_batch_ended_at")}
+ WHERE ended_at IS NULL AND parent IS NULL ORDER BY id"""
+    if not fetch(conn, text(f"{oldest} LIMIT 1")):
+        return
+    blocked = f"""
+SELECT b.id, b.job FROM (SELECT id FROM {table_of(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) j
+  JOIN rowlock_batch_job m ON m.job_id = j.id JOIN rowlock_batch b ON b.id = m.batch
+ WHERE b.ended_at IS NULL AND b.parent IS NULL GROUP BY b.id, b.job ORDER BY b.id"""
+    if found := fetch(conn, text(blocked)):
+        advice = "Deploy code that can run the job, then replay it. Or purge it. Then the callback is enqueued."
+        yield _problem(db, found, "because of a blocked job", advice)
+    # Workers move `waits_for` on within seconds, so the members are read only if none has done that.
+    finished = f"""
+SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w ON w.id = b.waits_for
+ WHERE CASE WHEN w.state {one_of(NOT_ENDED)} OR coalesce(w.finished_at, b.created_at) > :before THEN 0
+            WHEN EXISTS (SELECT 1 FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
+                          WHERE m.batch = b.id AND j.state {one_of(NOT_ENDED)}) THEN 0 ELSE 1 END = 1
+ ORDER BY b.id"""
+    if found := fetch(conn, text(finished), {"before": db.dialect.to_db(database_now(conn, db) - GRACE)}):
+        advice = "A worker enqueues the callback. Start one. If one is running, check its log."
+        yield _problem(db, found, "although all jobs have ended", advice)
+
+
+def _problem(db: SqlContext, batches: Sequence[Any], why: str, advice: str) -> Problem:
+    first, callback = batches[0].id, as_str(batches[0].job)
+    others = f" and {counted(len(batches) - 1, 'other')} stay" if len(batches) > 1 else " stays"
+    command = ("batches", "show", str(first), *database_option(db.name))
+    summary = f"Batch {first} (then {callback}){others} open {why}"
+    return Problem(ProblemKind.STUCK_BATCH, summary, advice, command, count=len(batches), job=callback)

@@ -1,0 +1,75 @@
+"""Show operators the successors, which are no jobs yet. Each is reached through the job that it waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from datetime import timedelta
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.debounce import sql
+from rowlock.features.debounce.call import CallStatus
+from rowlock.features.debounce.merge import applied_to, last_call
+from rowlock.model.durations import about
+from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.settlement import State
+from rowlock.model.validation import counted
+from rowlock.store.admin.records import listed, phase_of
+from rowlock.store.db import SqlContext, database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.utc_datetime import Instant
+
+MAX_SEARCHED = 5_000
+"""The number of successors that a search reads, and that `app.status()` counts."""
+
+
+def _successors(db: SqlContext) -> str:
+    index = db.dialect.force_index("rowlock_debounce_status")
+    return f"rowlock_debounce {index} WHERE status = '{CallStatus.SUCCESSOR}' AND job_id IS NOT NULL"
+
+
+def predecessors_matching(conn: Connection, db: SqlContext, matches: Callable[[str], bool]) -> Collection[int]:
+    """Return the ids of the jobs whose successors match a search."""
+    newest = text(f"SELECT id, job_id FROM {_successors(db)} ORDER BY job_id DESC LIMIT {MAX_SEARCHED}")
+    jobs: dict[int, int] = {row.id: row.job_id for row in fetch(conn, newest)}
+    calls = sql.calls_of(conn, db, jobs).items()
+    return {jobs[id] for id, call in calls if matches(f"{call.name} {call.key} {call.request.payload}")}
+
+
+def arguments_after(conn: Connection, db: SqlContext, job_id: int) -> bytes | None:
+    """Return the payload of this job's successor, or None if it has none."""
+    last = last_call(sql.rows_of_job(conn, job_id))
+    if last is None or applied_to(last) is not None:
+        return None
+    call = sql.calls_of(conn, db, [last.id]).get(last.id)
+    return None if call is None else call.request.payload.encode()
+
+
+def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[Problem]:
+    """Report the successors that have waited longer than `max_wait`, unless their job is running."""
+    statement = f"""
+SELECT d.job_id, d.created_at
+  FROM (SELECT job_id, created_at FROM {_successors(db)} ORDER BY job_id LIMIT {MAX_SEARCHED}) d
+  LEFT JOIN rowlock_job j ON j.id = d.job_id WHERE coalesce(j.state, '') <> 'running' ORDER BY d.created_at"""
+    if not (rows := fetch(conn, text(statement).columns(created_at=Instant))):
+        return
+    now = database_now(conn, db)
+    if not (late := [row for row in rows if now - row.created_at > max_wait]):
+        return
+    calls = f"{counted(len(late), 'debounced call')} {'waits' if len(late) == 1 else 'wait'}"
+    summary = f"{calls}, the oldest for {about(now - late[0].created_at)}"
+    job = next((each for each in listed(conn, db, [late[0].job_id]) if each.state is State.PENDING), None)
+    if job is None:
+        advice = "A worker enqueues such calls. Start one. If one is running, check its log."
+        yield Problem(ProblemKind.HELD_SUCCESSOR, f"{summary}, although its job has ended", advice, count=len(late))
+        return
+    yield Problem(
+        ProblemKind.HELD_SUCCESSOR,
+        f"{summary}, behind job {job.id} ({job.job}), which is {phase_of(job, now)}",
+        "The call becomes a job when that job has ended. Run that job now, or cancel it.",
+        ("jobs", "explain", str(job.id), *database_option(db.name)),
+        count=len(late),
+        job=job.job,
+        job_id=job.id,
+    )

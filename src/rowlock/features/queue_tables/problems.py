@@ -1,0 +1,36 @@
+"""Report the groups of a FIFO that wait for their first row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.counts import held_groups
+from rowlock.model.durations import about
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.validation import counted, shown
+from rowlock.store.db import SqlContext, database_now
+
+
+def fifo_problems(
+    subscription: Subscription[Any], conn: Connection, db: SqlContext, max_wait: timedelta
+) -> Iterator[Problem]:
+    """Yield one problem for the due rows behind rows that aren't due. It names no group, which can be personal data."""
+    if not (groups := held_groups(subscription, conn, db)):
+        return
+    first, rows, now = groups[0], sum(each.due for each in groups), database_now(conn, db)
+    yield Problem(
+        ProblemKind.HELD_GROUP,
+        f"{counted(rows, 'due row')} of {subscription.name!r} {'waits' if rows == 1 else 'wait'} in "
+        f"{counted(len(groups), 'FIFO group')}: row {shown(first.id)} comes first, and is due in "
+        f"{about(first.until - now)}",
+        "If that row has failed, the workers' logs have the error. Fix the cause, then make it due or delete it.",
+        needs_attention=any(each.until - (each.oldest or now) > max_wait for each in groups),
+        count=rows,
+        queue=subscription.name,
+        table=subscription.table.name,
+    )
