@@ -8,7 +8,8 @@ make docs      the documentation as a site, in site/
 make chaos     a workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
 make mutants   removes each ownership check in a copy, and shows which test fails; ARGS=--chaos plants bugs instead
 make bench     compares with other libraries
-make pictures  takes the dashboard's screenshots; needs Chromium
+make pictures  takes the dashboard's screenshots, with Chromium, and records the demo; ONLY=dashboard or ONLY=demo
+make dist      builds the sdist and the wheel, and tries them on the oldest and newest Python; needs micromamba
 make lock      updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
 
 ARGS="…" is passed to the tool. `make venv` only installs the development tools, and `make clean` removes them.
@@ -40,7 +41,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help demo test check fmt docs chaos mutants bench pictures lock venv clean
+.PHONY: help demo test check fmt docs chaos mutants bench pictures dist lock venv clean
 .DEFAULT_GOAL := help
 
 help:
@@ -57,6 +58,7 @@ $(STAMP): pyproject.toml requirements-dev.txt .ci/venv
 PACKAGES_demo = --editable .
 PACKAGES_demo-web = --editable '.[web]'
 PACKAGES_docs = zensical==0.1.6 mkdocstrings-python==2.0.11 ruff
+PACKAGES_dist = uv twine 'readme-renderer[md]'
 
 .venvs/%/.installed: pyproject.toml requirements-dev.txt .ci/venv Makefile
 	@bash .ci/venv $(@D) $(PACKAGES_$*)
@@ -162,5 +164,14 @@ demo: .venvs/demo$(WEB)/.installed
 docs: .venvs/docs/.installed
 	PATH="$(abspath $(<D)/bin):$$PATH" $(<D)/bin/zensical build --clean --strict
 
-pictures: $(STAMP)
+ONLY := dashboard demo
+pictures: $(ONLY:%=pictures-%)
+
+pictures-dashboard: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m support.shop $(ARGS)
+
+pictures-demo: .venvs/demo/.installed
+	@MAKEFLAGS= ARGS= $(<D)/bin/python .ci/record
+
+dist: .venvs/dist/.installed
+	@$(<D)/bin/python .ci/dist $(ARGS)

@@ -17,7 +17,6 @@ theme:
     - content.code.copy
     - navigation.footer
     - navigation.instant
-    - navigation.sections
     - navigation.top
     - search.highlight
     - toc.follow
@@ -60,43 +59,50 @@ plugins:
 nav:
   - Home: index.md
   - Getting started: getting-started.md
-  - Guides:
+  - Set up:
       - Connect to your database: connecting.md
-      - Enqueue in your transaction: transactions.md
       - Django: django.md
       - Flask: flask.md
       - FastAPI: fastapi.md
-      - Middleware: middleware.md
-      - See what your jobs do: dashboard.md
-      - Find out what is wrong: status.md
-      - Find out why a job failed: failures.md
-      - Find a job: search.md
+  - Switch to Rowlock:
+      - From Celery: from-celery.md
+      - Celery's tasks to plain jobs: celery-to-jobs.md
+      - From RQ: from-rq.md
+      - From Procrastinate: from-procrastinate.md
+  - Write jobs:
+      - Enqueue in your transaction: transactions.md
+      - Arguments and their types: payloads.md
       - Retry, time out, give up: retries.md
       - Get a result: results.md
       - Show progress: progress.md
-      - Run a callback after a batch: batches.md
       - Go on after a crash, and wait without a slot: steps.md
+      - Run a callback after a batch: batches.md
+      - Run code around every job: middleware.md
+      - Test your jobs: testing.md
+  - Decide when jobs run:
       - Run jobs on a schedule: schedules.md
       - Debounce and expire jobs: debounce.md
       - Run jobs one at a time: locks.md
       - Limit concurrency and rate: limits.md
-      - Change a payload: payloads.md
-      - Test your jobs: testing.md
+      - Share workers fairly: fairness.md
+  - Connect other systems:
+      - Use a table that you already have: queue-tables.md
+      - Enqueue from a trigger or another language: from-sql.md
+      - Send to a broker or a webhook: outbox.md
+  - Run in production:
       - Deploy: deployment.md
+      - Long jobs and crashes: long-jobs.md
+      - Delete old rows: retention.md
       - Schemas, tenants and copies: schemas.md
       - High availability and scaling: high-availability.md
       - Scale out on Citus: citus.md
+  - Watch and repair:
+      - See what your jobs do: dashboard.md
+      - Find out what is wrong: status.md
+      - Find out why a job failed: failures.md
+      - Find a job: search.md
       - Log and get alerted: monitoring.md
-      - Sentry: sentry.md
-      - Use a table that you already have: queue-tables.md
-      - Long jobs and crashes: long-jobs.md
-      - Send to a broker or a webhook: outbox.md
-      - Delete old rows: retention.md
-  - Coming from:
-      - Celery: from-celery.md
-      - Celery's tasks to plain jobs: celery-to-jobs.md
-      - RQ: from-rq.md
-      - Procrastinate: from-procrastinate.md
+      - Report failures to Sentry: sentry.md
   - Reference:
       - Jobs: jobs.md
       - Settings: settings.md
@@ -106,7 +112,8 @@ nav:
       - Python API: api.md
       - Types and exceptions: api-types.md
       - Test kit and integrations: api-extras.md
-  - Performance: performance.md
-  - Chaos testing: chaos.md
-  - Foundations: foundations.md
-  - Design: design.md
+  - Is it for me?:
+      - Performance: performance.md
+      - Chaos testing: chaos.md
+      - Foundations: foundations.md
+      - Design: design.md

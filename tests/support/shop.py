@@ -1,8 +1,8 @@
 """Take the pictures of the dashboard that README.md and docs/dashboard.md show: `make pictures`.
 
 A small shop runs for some seconds with a partner that doesn't answer, so all that the pictures show has happened. Only
-the history of a day is made up. `make pictures ARGS=FOLDER` takes every page in three widths, light and dark, with
-and without data, to look at after a change.
+the history of a day is made up. `make pictures ONLY=dashboard ARGS=FOLDER` takes every page in three widths,
+light and dark, with and without data, to look at after a change.
 """
 
 from __future__ import annotations

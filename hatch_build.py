@@ -1,0 +1,37 @@
+"""Builds the README for PyPI, where relative links lead nowhere."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+from hatchling.metadata.plugin.interface import MetadataHookInterface
+
+_CODE_OR_RELATIVE_LINK = re.compile(
+    r"^```.*?^```|(?P<image>!?)\[(?P<text>[^\]]+)\]\((?!\w+:|#)(?P<path>[^)\s]+)\)", re.DOTALL | re.MULTILINE
+)
+
+
+def for_pypi(readme: str, repository: str | None, tag: str) -> str:
+    """Point relative links at the tag's files on GitHub. Without a repository, keep only the links' texts."""
+
+    def rewritten(found: re.Match[str]) -> str:
+        image, text, path = found.group("image", "text", "path")
+        if path is None:
+            return found[0]
+        if repository is None:
+            return "" if image else text
+        return f"{image}[{text}]({repository.rstrip('/')}/{'raw' if image else 'blob'}/{tag}/{path})"
+
+    return _CODE_OR_RELATIVE_LINK.sub(rewritten, readme)
+
+
+class ReadmeHook(MetadataHookInterface):
+    """The source of the field `readme`."""
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        """Set the field."""
+        readme = Path(self.root, "README.md").read_text(encoding="utf-8")
+        text = for_pypi(readme, metadata.get("urls", {}).get("Repository"), f"v{metadata['version']}")
+        metadata["readme"] = {"content-type": "text/markdown", "text": text}
