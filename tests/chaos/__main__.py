@@ -1,6 +1,6 @@
 """Run a mixed workload under random faults, check the outcome, and write a report.
 
-After a phase without faults, faults go on until every given minimum is reached. Without one, the workload takes 60 s.
+After a warm-up and a phase without faults, faults go on until every given minimum is reached. The default is 60 s.
 The exit code is 0 without violations, 1 with violations, and 2 if the run couldn't start.
 """
 
@@ -47,7 +47,7 @@ def parse() -> tuple[targets.Target, Options]:
         type=int,
         default=QUIET,
         metavar="SECONDS",
-        help=f"the first phase, without faults (default: {QUIET})",
+        help=f"the phase without faults (default: {QUIET}); 0 also skips the warm-up",
     )
     add("--jobs", **minimum, help="the minimum number of committed jobs")
     add("--faults", **minimum, help="the minimum number of faults")

@@ -14,8 +14,10 @@ WAIT = 1.0
 """The seconds that a handler asks for with `Retry` or `Snooze`."""
 BEAT = 0.25
 """The seconds between two probes of a worker."""
+WARM_UP = 13
+"""The seconds of light work at the start of a run."""
 QUIET = 15
-"""The default seconds without faults at the start of a run."""
+"""The default seconds of the full workload without faults."""
 PLAIN_JOBS = 120
 QUEUES = {
     "default": 64,

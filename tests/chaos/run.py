@@ -1,4 +1,4 @@
-"""The phases of a run: start, work without faults, inject faults, drain, and copy the tables."""
+"""The phases of a run: start, warm up, work without faults, inject faults, drain, and copy the tables."""
 
 from __future__ import annotations
 
@@ -35,6 +35,9 @@ MAX_PLAIN_BACKLOG = 1_500
 MAX_FEATURE_BACKLOG = 400
 FEATURE_RATE = 60
 """The maximum jobs and rows a second that use a feature. Plain jobs can't crowd them out."""
+LIMITED_RATE = 6
+"""The jobs a second that fill a limit. They have their own producer, because the others often wait during faults."""
+WARM_UP_RATE = 40
 QUIET_RATE = 80
 """The maximum plain jobs a second before the first fault."""
 STALL_TIMEOUT = 180
@@ -145,6 +148,8 @@ class Run:
 
         self._spawn("monitor", self._monitor)
         self._spawn("leases", self._record_renewals)
+        if options.quiet:
+            self._warm_up()
         self._start_workload()
         self._wait("without faults", lambda: time.monotonic() - self._started < options.quiet, lambda: self._ended)
         self._log.write("faults_begin")
@@ -166,30 +171,44 @@ class Run:
         self._query(snapshot.save, options.output / "tables.json")
         self._log.write("finish")
 
-    def _start_workload(self) -> None:
-        def producer(name: str, client: Client) -> Producer:
-            self._producers.append(Producer(name, client, self._log, self._options.seed, lambda: self._fleet.release))
-            return self._producers[-1]
+    def _producer(self, name: str, client: Client) -> Producer:
+        self._producers.append(Producer(name, client, self._log, self._options.seed, lambda: self._fleet.release))
+        return self._producers[-1]
 
+    def _warm_up(self) -> None:
+        """Send only light work. The full workload saturates a small machine, where stalls then explain everything."""
+        light, stop = self._producer("light", self._client), threading.Event()
+        self._threads.append(
+            self._spawn(light.name, light.run, [traffic.light], lambda: WARM_UP_RATE, lambda: True, stop)
+        )
+        try:
+            self._wait("warming up", lambda: time.monotonic() - self._started < numbers.WARM_UP, lambda: self._ended)
+        finally:
+            stop.set()
+        self._started = time.monotonic()
+
+    def _start_workload(self) -> None:
         def start(name: str, function: Callable[..., None], *arguments: Any) -> None:
             self._threads.append(self._spawn(name, function, *arguments, self._stop_faults))
 
-        def features_have_room() -> bool:
-            return self._backlog - self._plain_backlog < MAX_FEATURE_BACKLOG
+        def features_have_room(factor: int = 1) -> bool:
+            return self._backlog - self._plain_backlog < factor * MAX_FEATURE_BACKLOG
 
         def plain_rate() -> float:
             """Start gently. On a saturated machine, stalls would explain whatever happens without faults."""
             is_quiet = time.monotonic() - self._started < self._options.quiet
             return min(self._options.rate, QUIET_RATE) if is_quiet else self._options.rate
 
-        plain = producer("plain", self._client)
+        plain = self._producer("plain", self._client)
         start(plain.name, plain.run, [traffic.plain], plain_rate, lambda: self._plain_backlog < MAX_PLAIN_BACKLOG)
         for number in range(1, PRODUCERS + 1):
-            each = producer(f"p{number}", self._client)
+            each = self._producer(f"p{number}", self._client)
             start(each.name, each.run, traffic.FEATURES, lambda: FEATURE_RATE / PRODUCERS, features_have_room)
+        limited = self._producer("limited", self._operator)
+        start(limited.name, limited.run, [traffic.limits], lambda: LIMITED_RATE, lambda: features_have_room(2))
         for client, chosen in ((self._client, scenarios.OF_PRODUCERS), (self._operator, scenarios.OF_THE_OPERATOR)):
             for scenario in chosen:
-                start(scenario.__name__, scenarios.repeat, scenario, producer(scenario.__name__, client))
+                start(scenario.__name__, scenarios.repeat, scenario, self._producer(scenario.__name__, client))
 
     def _log_setup(self, database_time: float) -> None:
         dialect = self._engine.dialect

@@ -33,6 +33,14 @@ def plain(p: Producer) -> Requests:
     yield "jobs", [p.item(name) for name in names for _ in range(50)]
 
 
+def light(p: Producer) -> Requests:
+    """Yield little enough that no worker stalls. Only then do `quiet` and `priorities` have cases."""
+    for _ in range(2):
+        yield "jobs", [p.item(f"plain.{p.random.randrange(PLAIN_JOBS)}") for _ in range(15)]
+    yield from options(p)
+    yield from long_jobs(p)
+
+
 def results(p: Producer) -> Requests:
     yield "jobs", _timed(p, ["result.thread", "result.async"], 3, 1)
     yield "jobs", _timed(p, ["result.process"], 1, 0.2)
@@ -148,7 +156,6 @@ FEATURES = (
     options,
     expiry,
     locks,
-    limits,
     keys,
     batches,
     queue_tables,
