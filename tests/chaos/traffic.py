@@ -106,7 +106,8 @@ def locks(p: Producer) -> Requests:
 def limits(p: Producer) -> Requests:
     for name in p.random.sample(list(LIMITS), 2):
         count = LIMITS[name].get("rate", 3) + 2
-        yield "jobs", _across_queues(p, _timed(p, [f"limit.{name}"], count, 0.4, account=p.random.randrange(2)))
+        seconds = 0.4 if "rate" in LIMITS[name] else 1.5  # long enough to overlap, and to meet a fault
+        yield "jobs", _across_queues(p, _timed(p, [f"limit.{name}"], count, seconds, account=p.random.randrange(2)))
 
 
 def keys(p: Producer) -> Requests:

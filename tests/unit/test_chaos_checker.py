@@ -13,6 +13,7 @@ import pytest
 
 from chaos import checker, report
 from chaos.history import History
+from chaos.rules.base import at_most
 
 WORKER = "host:7-abc"
 DEFAULTS = {"max_attempts": 3, "timeout": 60, "lease": 2, "queue": "default", "priority": 100}
@@ -473,3 +474,9 @@ def test_the_report_shows_violations_and_faults(tmp_path: Path) -> None:
     assert "&lt;b&gt; exited" in page
     assert "1:35 · 1 s · worker-2" in page
     assert "not&nbsp;tested" in page
+
+
+def test_a_limit_that_one_claim_refills_is_a_case() -> None:
+    first, refill = [(0, 1, "a"), (0, 1, "b")], [(1.2, 2, "c"), (1.2, 2, "d")]
+    late = [(5, 6, "e"), (5, 6, "f")]
+    assert [each for each in at_most(2, [*first, *refill, *late], "a limit") if any(each)] == [(None, (1.2, 2))]

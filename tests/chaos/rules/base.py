@@ -57,11 +57,14 @@ def intervals(executions: Iterable[Execution | None]) -> list[Interval]:
 
 def at_most(allowed: int, held: Iterable[Interval], what: str) -> Cases:
     """Check that no more than `allowed` intervals overlap. One counts if it fills the last place soon after another."""
-    active: list[tuple[float, str]] = []
+    recent: list[tuple[float, str]] = []
     for start, end, who in sorted(held):
-        contended = sum(until > start - 1 for until, _ in active) >= allowed
-        active = [*((until, other) for until, other in active if until > start), (end, who)]
-        message = f"{what} allows {allowed}, but had {[who for _, who in active]}"
+        # Keep those that have just ended, because one claim can refill several places.
+        recent = [(until, other) for until, other in recent if until > start - 1]
+        contended = len(recent) >= allowed
+        active = [*(other for until, other in recent if until > start), who]
+        recent.append((end, who))
+        message = f"{what} allows {allowed}, but had {active}"
         yield case(len(active) <= allowed, message, (start, end) if contended and len(active) == allowed else None)
 
 
