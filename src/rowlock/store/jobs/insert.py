@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -118,6 +119,7 @@ class Insertion:
             row.nonce: each for row, each in zip(self._rows, requests, strict=True) if each.expires is not None
         }
         self._begin()
+        self._is_reserved = False
         self._debounced = {each.key for each in requests if each.debounce_ms}
         self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether `dedupe_for` applies, so that recently succeeded jobs also count as duplicates."""
@@ -161,13 +163,40 @@ class Insertion:
     def join(self, conn: Connection) -> bool:
         """Write in a caller's transaction. Returns whether `remove_duplicates` must follow."""
         blind = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
-        if self._keyed:
-            self._find_duplicates(conn)
-            if ordinary := sorted(self._keyed.keys() - self._debounced):
-                self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, ordinary)
-            self._skip_busy_debounced(conn)
+        if self._keyed and not self._is_reserved:
+            self.reserve(conn)
         self._write(conn)
         return blind
+
+    def reserve(self, conn: Connection) -> bool:
+        """Find the duplicates, and reserve the other keys in a caller's transaction. Return if they need a turn."""
+        self._find_duplicates(conn)
+        if self._is_reserved:  # a key was lost to another transaction
+            self._raise_after_deadline()
+        self._reserve_keys(conn, wait=True)
+        self._is_reserved = True
+        return self._db.dialect.enqueue.needs_turn(conn) and self.has_keys
+
+    def _reserve_keys(self, conn: Connection, *, wait: bool) -> None:
+        if ordinary := sorted(self._keyed.keys() - self._debounced):
+            self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, ordinary, wait=wait)
+        self._skip_busy_debounced(conn)
+
+    def insert_in_turn(self, own: Connection, conn: Connection) -> DBAPIError | None:
+        """Insert the keys if they are still free. Otherwise `reserve` must wait for them, outside of the turn.
+
+        Returns an error of the caller's connection, as `insert_under_key_lock` does.
+        """
+        hooks = self._db.dialect.enqueue
+        with hooks.take_turn(own, self._db, self._job.name):
+            try:
+                with suppress(EnqueueBusy):
+                    self._reserve_keys(conn, wait=False)
+                    self._insert_keyed(conn, conn)
+            except DBAPIError as error:
+                return error
+        hooks.needs_turn(conn)  # forget this reservation's answer
+        return None
 
     def join_if_at(self, conn: Connection, tables_id: object) -> bool:
         """Write the only job if it is plain, and the caller's session still has this `tables_id`. Return if it did."""

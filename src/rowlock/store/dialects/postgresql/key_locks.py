@@ -4,6 +4,10 @@ A lock timeout inside the INSERT would abort the caller's transaction. So a tran
 locks. All databases of a server share one lock table of a few thousand entries, so only its first keys get a lock each.
 After those it holds a shared *bulk lock*. An enqueue that finds another transaction's bulk lock tries its INSERT first,
 in a savepoint that it always rolls back.
+
+A key without a lock could be taken between that check and the INSERT. So these enqueues take turns: a connection of
+Rowlock's own holds a *turn lock* from the check until after the INSERT. The caller's transaction couldn't release
+such a lock. A savepoint around each INSERT would do, too, but thousands of subtransactions slow down the whole server.
 """
 
 from __future__ import annotations
@@ -27,6 +31,8 @@ BULK_LOCKS = 16
 """The number of bulk locks. A job's name picks one, so that a large transaction rarely affects other jobs."""
 TRIAL_MS = 100
 """The lock timeout of a waiting enqueue's trial INSERT. It is too short for the server to look for deadlocks."""
+NEEDS_TURN = "rowlock_needs_turn"
+"""The entry in a connection's `info` that says that its last reservation held or met a bulk lock."""
 
 _LOCK_TIMEOUT, _SERIALIZATION_FAILURE, _NO_TRANSACTION, _OUT_OF_MEMORY = "55P03", "40001", "25P01", "53200"
 
@@ -48,6 +54,7 @@ busy AS MATERIALIZED (
 SELECT ARRAY(SELECT hash FROM busy) AS busy,
        CASE WHEN keys > {MAX_KEY_LOCKS}
             THEN pg_advisory_xact_lock_shared(CAST(:bulk AS bigint) # installation) IS NULL END AS announced,
+       keys > {MAX_KEY_LOCKS} AS is_bulk,
        NOT {_is_free("CAST(:bulk AS bigint) # installation")} AS meets_bulk,
        current_setting('transaction_isolation') IN ('repeatable read', 'serializable') AS reads_snapshot,
        set_config('rowlock.keys', CAST(keys - (SELECT count(*) FROM busy) AS text), true) AS counted
@@ -115,8 +122,9 @@ class KeyLocks:
     def _lock(self) -> tuple[set[str], bool, bool]:
         """Take the locks. Return the keys that others have locked, and the columns `meets_bulk`, `reads_snapshot`."""
         keys = {_hash(self._job, key): key for key in self._keys}
-        bulk = _hash(str(_hash(self._job) % BULK_LOCKS))
-        [row] = fetch(self._conn, self._statement, {"hashes": sorted(keys), "bulk": bulk})
+        [row] = fetch(self._conn, self._statement, {"hashes": sorted(keys), "bulk": _hash(_stripe(self._job))})
+        if row.is_bulk or row.meets_bulk:
+            self._conn.info[NEEDS_TURN] = True
         return {keys[each] for each in row.busy}, row.meets_bulk, row.reads_snapshot
 
     def _try_insert(self, keys: Sequence[str], timeout_ms: int) -> int | str | None:
@@ -144,6 +152,16 @@ class KeyLocks:
             self._conn.exec_driver_sql("BEGIN")
             return ["ROLLBACK"]
         return ["ROLLBACK TO SAVEPOINT rowlock_trial", "RELEASE SAVEPOINT rowlock_trial"]
+
+
+def lock_turn(own: Connection, job: str, installation: str) -> None:
+    """Take the job's turn lock until the transaction on Rowlock's own connection ends. Its lock timeout applies."""
+    statement = cached_text(f"SELECT pg_advisory_xact_lock(CAST(:turn AS bigint) # {installation}) IS NULL")
+    own.execute(statement, {"turn": _hash("", "turn", _stripe(job))})
+
+
+def _stripe(job: str) -> str:
+    return str(_hash(job) % BULK_LOCKS)
 
 
 def _hash(*parts: str) -> int:
