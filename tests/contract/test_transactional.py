@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any
@@ -753,6 +754,33 @@ async def test_a_connection_that_is_cut_undoes_the_attempt(
         record = await live.ended(job.enqueue(Charge("one")))
     assert (record.state, record.attempt) == ("succeeded", 2)
     assert receipts() == ["one 2"]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L8: SQLite has no session to end")
+@KINDS
+@pytest.mark.parametrize("raises", [False, True], ids=["returns", "raises"])
+async def test_a_handler_that_ends_its_own_session_uses_up_its_attempts(
+    live: Live, receipts: Callable[[], list[str]], is_async: bool, dialect: str, raises: bool
+) -> None:
+    # contract: L8, K2
+    end = "SELECT pg_terminate_backend(pg_backend_pid())" if dialect == "postgresql" else "KILL CONNECTION_ID()"
+    starts: list[int] = []
+
+    def end_session(conn: sa.Connection, attempt: int) -> None:
+        starts.append(attempt)
+        with suppress(Exception):
+            conn.connection.cursor().execute(end)
+        if raises:
+            conn.exec_driver_sql("SELECT 1")
+
+    def act(ctx: Context, attempt: int) -> Any:
+        return ctx.aconnection.run_sync(end_session, attempt) if is_async else end_session(ctx.connection, attempt)
+
+    job = transactional(live, is_async, act, max_attempts=2)
+    async with live.worker():
+        record = await live.ended(job.enqueue(Charge("one")))
+    assert (record.state, receipts()) == ("dead", [])
+    assert len(starts) <= 4, starts  # a start is free if the worker has no older connection idle at that moment
 
 
 # --- before it starts ------------------------------------------------------------------------------------------------

@@ -73,6 +73,11 @@ class AtomicTransaction(HandlerTransaction):
                 is_disconnected = is_disconnected or is_outage(self.db, wrapped)
         return is_disconnected and not self._is_open() and not self._server_is_up()
 
+    @property
+    @override
+    def is_disconnected(self) -> bool:
+        return False  # `aborted_by_outage` has asked the server
+
     def _server_is_up(self) -> bool:
         """Return whether the server on which the transaction began has been running since. This connects to it."""
         if self._vendor.server_run is None:

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
 POOL_SIZE, POOL_OVERFLOW = 5, 10
+MADE_AT = "rowlock_made"
+"""The entry in a connection's `info` for the monotonic time at which it was opened."""
 
 
 class PoolerFound(Exception):  # noqa: N818 - control flow, not an error
@@ -258,10 +260,10 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     """At checkout, discard connections that predate a connection failure, and ping those that were idle."""
 
     def connected(_dbapi_connection: Any, record: Any) -> None:
-        record.info["rowlock_made"] = time.monotonic()
+        record.info[MADE_AT] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
-        if record.info["rowlock_made"] < db.trusted_from:
+        if record.info[MADE_AT] < db.trusted_from:
             raise DisconnectionError("the connection predates a connection failure")
         used = record.info.get("rowlock_used")
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:
@@ -279,6 +281,12 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     event.listen(engine, "connect", connected)
     event.listen(engine, "checkout", taken)
     event.listen(engine, "checkin", returned)
+
+
+def has_worked_since(conn: Connection, _db: SqlContext, since: float) -> bool:
+    """Return whether this connection was opened before the monotonic time `since`. Raises if it no longer works."""
+    conn.exec_driver_sql("SELECT 1")
+    return conn.info[MADE_AT] < since
 
 
 async def drop(conn: AsyncConnection) -> None:

@@ -198,6 +198,11 @@ class HandlerTransaction:
         """Return whether the error was caused by a lost connection or a server outage."""
         return aborted_by_outage(self.db, error, disconnected=self.sync.invalidated or self.sync.closed)
 
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the connection is lost, and `aborted_by_outage` couldn't tell if the server is to blame."""
+        return self.sync.invalidated
+
     def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write all settlements or none, without committing. `BUSY` means a row is locked, so retry."""
         set_verbatim(self.sync, self.db, verbatim=False)

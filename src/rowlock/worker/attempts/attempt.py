@@ -97,6 +97,8 @@ class Attempt:
     """The settlements that were committed together with the handler's work."""
     in_doubt = False
     """Whether a commit's outcome is unknown. The next settlement checks whether it took effect."""
+    disconnect: BaseException | None = None
+    """The error of a lost connection. `TransactionalRun` finds out whether that was an outage."""
     _unreported: tuple[BaseException, End] | None = None
     """A failure to report after the rollback.
 
@@ -450,7 +452,10 @@ class Attempt:
         """Return whether an outage aborted the handler's transaction. If so, the attempt isn't counted."""
         if self.transaction is None or not self.transaction.aborted_by_outage(error):
             return False
-        reports.log_undone(self.owner.db, self.record, error)
+        if self.transaction.is_disconnected and not self.in_doubt:
+            self.disconnect = error
+        else:
+            reports.log_undone(self.owner.db, self.record, error)
         return True
 
     def begin_commit(self) -> bool:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from concurrent.futures import CancelledError
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Protocol, cast
 
 from rowlock.errors import MissingDriver
 from rowlock.model.settlement import Cancelled, Interrupted, Raised, Returned, Settlement, is_outcome
+from rowlock.store.engines import has_worked_since
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
+from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.monitoring.error_log import log_failure
@@ -62,6 +65,7 @@ class TransactionalRun:
     def __init__(self, attempt: Attempt, transactions: Transactions) -> None:
         self._attempt = attempt
         self._transactions = transactions
+        self._created_at = time.monotonic()
 
     def in_thread(self) -> None:
         """Run a sync handler, on its thread."""
@@ -77,6 +81,10 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
             if pause_s := self._failed(error):
                 time.sleep(pause_s)
+        if attempt.disconnect is not None:
+            with suppress(RuntimeError, TimeoutError, CancelledError):  # the event loop has stopped
+                checked = asyncio.run_coroutine_threadsafe(self._judge_disconnect(), attempt.owner.resources.loop)
+                checked.result(2 * self._transactions.health.timeout_s)
         self._attempt.report_undone()
 
     def on_loop(self) -> None:
@@ -109,8 +117,24 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - no exception may reach the event loop
             if pause_s := self._failed(error):
                 await asyncio.sleep(pause_s)
+        if attempt.disconnect is not None:
+            with suppress(asyncio.CancelledError):  # the slot must be freed
+                await self._judge_disconnect()
         attempt.report_undone()
         attempt.on_loop()
+
+    async def _judge_disconnect(self) -> None:
+        """Count the attempt if only its own connection was lost. An outage also ends the worker's other ones."""
+        attempt, db, was_up = self._attempt, self._attempt.owner.db, False
+        error, attempt.disconnect = attempt.disconnect, None
+        with suppress(*DATABASE_FAILURES):
+            async with self._transactions.within(self._transactions.health.timeout_s):
+                was_up = await db.aread(has_worked_since, self._created_at)
+        if error is not None and was_up and isinstance(attempt.end, Interrupted):
+            attempt.report_failure(error)
+            attempt.abort_commit(Raised(error))
+        elif error is not None:
+            reports.log_undone(db, attempt.record, error)
 
     async def _asettle(self, transaction: HandlerTransaction, settlements: Sequence[Settlement]) -> None:
         conn = transaction.aconnection
