@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
@@ -13,6 +14,7 @@ from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.rescue import rescue
+from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.registry import JobRegistry
 from support.databases import Database
 from support.live import Live
@@ -95,6 +97,38 @@ async def test_a_job_runs_apart_from_all_other_suspects(live: Live, why: str, fi
         handler.release(*together)
         await handler.has_started("isolated", "a", "b", "new")
         handler.release(*handler.started)
+
+
+async def test_a_busy_queue_does_not_delay_the_suspects_of_another(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: C5
+    handler, send, claiming = Handler(), JobClaimer._send, asyncio.Event()
+    job = handler.job(live, queue="mail")
+    handler.job(live, name="busy")
+
+    async def always_claiming(self: JobClaimer, *args: Any) -> Any:
+        if self._slots.queue == "mail":
+            return await send(self, *args)
+        claiming.set()
+        await asyncio.sleep(0.02)
+        return []
+
+    async def claim_without_a_pause(self: Producer) -> float:
+        if self.slots.queue == "mail":
+            await claiming.wait()
+            return await work(self)
+        await self.claimer.claim(1)
+        while not handler.started and not self.slots.resources.draining:
+            await self.claimer.take(self._jobs, 1)  # type: ignore[attr-defined]
+        return 60
+
+    work = Producer.work
+    job.enqueue("suspect")
+    crash(live, "mail")
+    monkeypatch.setattr(JobClaimer, "_send", always_claiming)
+    monkeypatch.setattr(Producer, "work", claim_without_a_pause)
+    async with live.worker():
+        await handler.has_started("suspect")
+        handler.release("suspect")
 
 
 def crashed_rows(live: Live, form: str, handler: Handler, **crashes: int) -> Queue:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from rowlock.model.suspects import Admit, Suspicion
 
 if TYPE_CHECKING:
     from rowlock.store.types import Claimed
+
+MAX_WAIT_S = 0.5
+"""The longest wait for the claims in flight. A slower claim is probably blocked."""
 
 
 class CrashIsolation:
@@ -18,15 +23,34 @@ class CrashIsolation:
         self._claims: list[Admit] = []
         """The reservations of the claims in flight."""
         self._running: list[tuple[Claimed, Container[str]]] = []
+        self._claims_ended = asyncio.Event()
+        self._line = asyncio.Lock()
+        self._waiting = 0
 
     def reserve(self) -> Admit:
         """Return the suspects that one claim may take. Call `assign` when that claim has ended."""
+        return self._reserve(is_next=not self._waiting)
+
+    async def reserve_in_turn(self) -> Admit:
+        """Like `reserve`, but wait for the claims in flight. A busy queue nearly always has one."""
+        self._waiting += 1
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MAX_WAIT_S), self._line:
+                    if self._claims and not any(record.token in held for record, held in self._running):
+                        self._claims_ended.clear()
+                        await self._claims_ended.wait()
+        finally:
+            self._waiting -= 1
+        return self._reserve(is_next=True)
+
+    def _reserve(self, *, is_next: bool) -> Admit:
         self._running = [(record, held) for record, held in self._running if record.token in held]
         running = {record.suspect for record, _ in self._running}
         if running:
             admit = Admit.NONE if Suspicion.ISOLATED in running else Admit.SHARED
         else:
-            admit = Admit.NONE if self._claims else Admit.ONE
+            admit = Admit.ONE if is_next and not self._claims else Admit.NONE
         if admit is not Admit.NONE:
             self._claims.append(admit)
         return admit
@@ -36,3 +60,5 @@ class CrashIsolation:
         if reserved is not Admit.NONE:
             self._claims.remove(reserved)
             self._running += [(record, held) for record in records if record.suspect]
+            if not self._claims:
+                self._claims_ended.set()

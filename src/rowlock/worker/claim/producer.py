@@ -195,6 +195,8 @@ class LeaseClaimer:
         self._health = health
         self._source = source
         self._skip = skip
+        self._refused: list[PooledSource] = []
+        """The sources whose last claim admitted no suspects and found nothing. Their due records may be suspects."""
 
     async def peek(self) -> Peek:
         """Poll for due records."""
@@ -210,14 +212,21 @@ class LeaseClaimer:
 
     async def take(self, source: PooledSource, limit: int) -> tuple[list[Claimed], float]:
         """Claim records for at most `limit` slots, without starting them. Also return when the claim was sent."""
-        sent, skip, slots = monotonic(), self._skip(), self._slots
+        slots, isolation = self._slots, self._slots.resources.isolation
+        if source in self._refused:
+            self._refused.remove(source)
+            admit = await isolation.reserve_in_turn()
+        else:
+            admit = isolation.reserve()
         records: list[Claimed] = []
-        isolation = slots.resources.isolation
-        skip = Skip(skip.ids, skip.mutex_keys, suspects=isolation.reserve(), limited=skip.limited)
         try:
+            sent, skip = monotonic(), self._skip()
+            skip = Skip(skip.ids, skip.mutex_keys, suspects=admit, limited=skip.limited)
             records = await self._send(source, limit * (slots.batch_size or 1), skip)
         finally:
-            isolation.assign(skip.suspects, records, slots.held)
+            isolation.assign(admit, records, slots.held)
+        if admit is Admit.NONE and not records:
+            self._refused.append(source)
         return records, sent
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:

@@ -92,7 +92,7 @@ class Suspects:
     async def _admit(self, session: Session, id_: Any, level: int) -> bool:
         """Reserve a place for a suspect. Return False if it can't start now."""
         isolation, held = self._slots.resources.isolation, session.held
-        session.reserved = isolation.reserve()
+        session.reserved = await isolation.reserve_in_turn()
         if level <= session.reserved.max_suspicion and (
             not held.form.counted or await self._connections.run(session, lambda: held.count_start(id_))
         ):
