@@ -65,6 +65,7 @@ from rowlock.store import operation as operate
 from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
+from rowlock.store.row_format import MAX_CHECKED
 from rowlock.store.targets import Target
 from rowlock.store.tenant_database import tenant_name
 from rowlock.worker.attempts.stray_tasks import current_context
@@ -753,25 +754,30 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         return dashboard(self, authorize)
 
-    def status(self, *, database: str | None = None, max_wait: Duration = MAX_WAIT) -> Status:
+    def status(
+        self, *, database: str | None = None, max_wait: Duration = MAX_WAIT, max_rows: int = MAX_CHECKED
+    ) -> Status:
         """Return what is wrong and what to do about it, as `rowlock status` and the dashboard's overview show it.
 
         Args:
             database: The name of a configured database. By default all, or the schema of `app.in_schema`.
             max_wait: How long a due job may wait before that is a problem: a timedelta, seconds, or "5m" (the default).
+            max_rows: How many rows of each table to check for unreadable ones, 1..10,000,000. The default is 200.
 
         Returns:
             The `problems`, whether any `needs_attention`, and job counts. An unreachable database is a problem, too.
 
         Raises:
-            ArgumentError: `max_wait` isn't a duration, or is negative.
+            ArgumentError: `max_wait` isn't a duration, or is negative. Or `max_rows` is out of range.
             DeclarationError: No database has this name.
         """
-        return status(self, database, max_wait)
+        return status(self, database, max_wait, max_rows)
 
-    async def astatus(self, *, database: str | None = None, max_wait: Duration = MAX_WAIT) -> Status:
+    async def astatus(
+        self, *, database: str | None = None, max_wait: Duration = MAX_WAIT, max_rows: int = MAX_CHECKED
+    ) -> Status:
         """`status` for async code, with the same arguments, result and errors."""
-        return await astatus(self, database, max_wait)
+        return await astatus(self, database, max_wait, max_rows)
 
     def health(self) -> HealthReport:
         """Return the state of this application's workers in this process, and of their background loops.

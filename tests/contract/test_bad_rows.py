@@ -18,7 +18,9 @@ import sqlalchemy as sa
 
 from rowlock import Access, App, BatchEnded, Context, Every
 from rowlock.features.batches.finalizer import BatchFinalizer
-from rowlock.store import schema, workers
+from rowlock.features.schedules import changes
+from rowlock.features.schedules.declarations import declared_schedules
+from rowlock.store import history, schema, workers
 from rowlock.store.utc_datetime import Instant
 from rowlock.worker.monitoring.outage import Pauses
 from support.cli import commands
@@ -273,6 +275,70 @@ def test_an_unreadable_call_does_not_hide_the_job_that_it_created(shop: Shop, co
     shop.run_until({"now"})
     assert shop.app.jobs.get(later.id).state == "pending"
     assert shop.rows(sa.select(schema.debounce).order_by("id")) == before
+
+
+def test_a_later_call_leaves_an_unreadable_one_unchanged(shop: Shop) -> None:  # contract: W7
+    shop.work.using(key="doc", debounce="1h").enqueue("first")
+    shop.execute(schema.debounce.update(), {"request": "{}"})
+    before = shop.rows(sa.select(schema.debounce))
+    shop.work.using(key="doc", debounce="1ms").enqueue("second")
+    shop.run_until({"second"})
+    assert shop.rows(sa.select(schema.debounce)) == before
+
+
+@pytest.mark.parametrize("values", [{"timing": "x"}, {"name": ""}, {"name": "x"}, {"backlog": "x", "fingerprint": "x"}])
+def test_registering_a_schedule_leaves_its_unreadable_row_unchanged(  # contract: W7
+    shop: Shop, values: dict[str, str]
+) -> None:
+    shop.app.job(**ONCE, name="tick", schedule=Every("1h"))(_tick)
+    declared, db = declared_schedules(shop.app).in_database("default"), shop.live.store
+    db.run(changes.register, declared)
+    shop.execute(schema.schedule.update(), values)
+    before = shop.rows(sa.select(schema.schedule))
+    db.run(changes.register, declared, follow=True)
+    assert shop.rows(sa.select(schema.schedule)) == before
+    assert unreadable(shop)
+    if "name" not in values:
+        assert shop.app.schedules.accept("tick")
+        assert not unreadable(shop)
+
+
+def _tick() -> None: ...
+
+
+def unreadable(shop: Shop, **options: Any) -> list[str]:
+    return [each.summary for each in shop.app.status(**options).problems if each.kind == "unreadable_row"]
+
+
+def test_a_counter_that_would_overflow_stops_no_other(shop: Shop) -> None:  # contract: W7
+    db, c, one = shop.live.store, schema.history.c, history.Counters(1, 1, 1, 1, 1, 1)
+    counts, now = {("default", "bad"): one, ("default", "good"): one}, datetime.now(UTC)
+    db.run(history.add, counts, now)
+    shop.execute(schema.history.update().where(c.job == "bad"), {"runs": 2**63 - 1})
+    bad = sa.select(schema.history).where(c.job == "bad").order_by(c.id)
+    before = shop.rows(bad)
+    db.run(history.add, counts, now)
+    assert shop.rows(bad) == before
+    assert [(each.job, each.succeeded) for each in db.run(history.totals, history.Period(4, timedelta(minutes=15)))] == [("good", 2)]
+
+
+def test_status_names_results_and_rows_of_queue_tables_as_far_as_it_is_told(  # contract: W7
+    shop: Shop, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.subscribe("lease")
+    [queue], later = shop.queues, datetime.now(UTC) + timedelta(days=1)
+    results = [{"job_id": n, "value": "{" if n == 7 else "1", "expires_at": later} for n in range(1, 451)]
+    shop.execute(schema.result.insert(), results)
+    queue.add("good", id=1)
+    queue.add("bad", id=2)
+    shop.execute(queue.table.update().where(queue.table.c.id == 2), {"body": None})
+    of_queue = f"1 row of {queue.table.name} can't be read: id 2"
+    of_results = "1 row of rowlock_result can't be read: job_id 7"
+    assert unreadable(shop) == [of_queue]
+    assert sorted(unreadable(shop, max_rows=450)) == sorted([of_queue, of_results])
+    monkeypatch.setitem(sys.modules, "bad_rows", SimpleNamespace(app=shop.app))
+    with commands(capsys, tmp_path) as cli:
+        assert of_results in cli("status", "bad_rows:app").out
 
 
 def test_a_put_repairs_an_unreadable_schedule(shop: Shop) -> None:  # contract: W7

@@ -17,10 +17,11 @@ from rowlock.errors import ArgumentError, DatabaseUnavailable
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
-from rowlock.model.validation import check_span
+from rowlock.model.validation import check_int, check_span
 from rowlock.store.admin.failures import Failure
 from rowlock.store.database import Database
 from rowlock.store.db import with_lock_timeout
+from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.monitoring.error_log import describe_error
@@ -63,35 +64,37 @@ class Status:
         return any(each.needs_attention for each in self.problems)
 
 
-def status(app: AppView, database: str | None, max_wait: Duration) -> Status:
+def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int) -> Status:
     """Diagnose one database, or all. Raises ArgumentError, or DeclarationError for an unknown name."""
-    limit, results = _checked(max_wait), _Results()
+    limit, results = _checked(max_wait, max_rows), _Results()
     for db in results.databases_to_read(app, database):
         try:
-            results.add(db.run(with_lock_timeout(database_status), app, limit))
+            results.add(db.run(with_lock_timeout(database_status), app, limit, max_rows))
         except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
             results.add_error(db, error)
     return results.status()
 
 
-async def astatus(app: AppView, database: str | None, max_wait: Duration) -> Status:
+async def astatus(app: AppView, database: str | None, max_wait: Duration, max_rows: int) -> Status:
     """`status` for async code."""
-    limit, results = _checked(max_wait), _Results()
+    limit, results = _checked(max_wait, max_rows), _Results()
     for db in results.databases_to_read(app, database):
         try:
-            results.add(await db.aread(with_lock_timeout(database_status), app, limit))
+            results.add(await db.aread(with_lock_timeout(database_status), app, limit, max_rows))
         except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
             results.add_error(db, error)
     return results.status()
 
 
-def database_status(conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT) -> DatabaseStatus:
+def database_status(
+    conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT, max_rows: int = MAX_CHECKED
+) -> DatabaseStatus:
     """Diagnose one database. This only reads."""
     diagnosis = Diagnosis(conn, db, app, max_wait)
     option = ("--database", db.name) if len(app.databases) > 1 else ()
     problems = [replace(each, command=each.command and each.command + option) for each in diagnosis.problems()]
     problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app, max_wait)]
-    problems += unreadable_rows(conn, db)
+    problems += unreadable_rows(conn, db, app, max_rows)
     queues, failures = diagnosis.queues, diagnosis.failures
     return DatabaseStatus(
         db.name,
@@ -109,7 +112,8 @@ def database_status(conn: Connection, db: Database, app: AppView, max_wait: time
     )
 
 
-def _checked(max_wait: Duration) -> timedelta:
+def _checked(max_wait: Duration, max_rows: int) -> timedelta:
+    check_int(max_rows, what="max_rows", low=1, high=10_000_000, error_class=ArgumentError)
     return check_span(max_wait, what="max_wait", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
 
 

@@ -1,4 +1,4 @@
-"""Report the rows of Rowlock's own tables that workers and commands skip, because they can't be decoded."""
+"""Report the rows of Rowlock's own tables and of queue tables that can't be decoded."""
 
 from __future__ import annotations
 
@@ -12,17 +12,27 @@ from rowlock.store import history, payload_schemas, workers
 from rowlock.store.admin import audit
 from rowlock.store.database import Database
 from rowlock.store.jobs import capacity, wait_lists
+from rowlock.worker.application import AppView
+from rowlock.worker.feature import consumed_tables
 
 MAX_NAMED = 10
 _OF_ENGINE = (audit, capacity, history, payload_schemas, wait_lists, workers)
 _ADVICE = "Rowlock skips such rows. If a newer release wrote them, finish the upgrade. Otherwise fix or delete them."
+_QUEUE_TABLE_ADVICE = "Its handler can't take such rows. Fix or delete them, and correct the program that wrote them."
 
 
-def unreadable_rows(conn: Connection, db: Database) -> Iterator[Problem]:
-    """Yield a problem for each table that has unreadable rows."""
+def unreadable_rows(conn: Connection, db: Database, app: AppView, max_rows: int) -> Iterator[Problem]:
+    """Yield a problem for each table that has unreadable rows among its first `max_rows`."""
     of_features = [each for feature in db.features for each in feature.row_formats]
     for each in (*(module.ROW_FORMAT for module in _OF_ENGINE), *of_features):
-        if keys := each.find_unreadable(conn):
-            named = ", ".join(keys[:MAX_NAMED]) + (", …" if len(keys) > MAX_NAMED else "")
-            summary = f"{counted(len(keys), 'row')} of {each.key.table.name} can't be read: {each.key.name} {named}"
-            yield Problem(ProblemKind.UNREADABLE_ROW, summary, _ADVICE, count=len(keys))
+        if keys := each.find_unreadable(conn, max_rows):
+            yield _problem(each.key.table.name, each.key.name, keys, _ADVICE)
+    for table in consumed_tables(app):
+        if table.database == db.name and (keys := table.find_unreadable(conn, db, max_rows)):
+            yield _problem(table.name, "id", keys, _QUEUE_TABLE_ADVICE)
+
+
+def _problem(table: str, column: str, keys: list[str], advice: str) -> Problem:
+    named = ", ".join(keys[:MAX_NAMED]) + (", …" if len(keys) > MAX_NAMED else "")
+    summary = f"{counted(len(keys), 'row')} of {table} can't be read: {column} {named}"
+    return Problem(ProblemKind.UNREADABLE_ROW, summary, advice, count=len(keys))

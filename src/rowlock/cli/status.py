@@ -20,11 +20,16 @@ if TYPE_CHECKING:
 
 COUNTS = ("workers", "due", "running", "retrying", "scheduled", "dead", "blocked")
 MaxWait = Annotated[str, typer.Option(metavar="DURATION", help="How long a due job may wait, such as 30s or 2h.")]
+MaxRows = Annotated[int, typer.Option(metavar="N", help="How many rows of each table to check for unreadable ones.")]
 
 
 @exit_on_error
 def status(
-    app: Application = None, database: DatabaseOption = None, max_wait: MaxWait = "5m", json: Json = False
+    app: Application = None,
+    database: DatabaseOption = None,
+    max_wait: MaxWait = "5m",
+    max_rows: MaxRows = 10_000,
+    json: Json = False,
 ) -> None:
     """Say what is wrong, and what to do about it. The exit code is 1 if something needs a person.
 
@@ -38,7 +43,7 @@ def status(
       rowlock status --max-wait 1h --json
     """
     with closing(application(app)) as loaded_app:
-        found = loaded_app.status(database=database, max_wait=max_wait)
+        found = loaded_app.status(database=database, max_wait=max_wait, max_rows=max_rows)
         several, program = len(loaded_app.databases) > 1, program_of(loaded_app)
     if json:
         problems = [asdict(each) | {"command": _command(program, each, app)} for each in found.problems]

@@ -33,7 +33,7 @@ KEPT = {MINUTE: timedelta(hours=1), QUARTER: timedelta(days=1), ROLLUP: timedelt
 IDS_PER_BUCKET = 2**36
 _ROWS_PER_INSERT = 300
 MAX_COUNTER = 2**53
-"""Sums leave out rows with a negative or a higher counter, which could overflow them."""
+"""Sums and increments leave out rows with a negative or a higher counter, which could overflow them."""
 _TOTALS = ("succeeded", "failed", "runs", "run_us", "claims", "wait_us")
 COLUMNS = (*_TOTALS, *(f"{kind}_{n}" for kind in ("run", "wait") for n in range(BINS)))
 """The columns with counters, in the order of `Counters.numbers`."""
@@ -135,7 +135,9 @@ def add(
     }
     rows = sorted(by_id.items())  # all workers lock the rows in the same order
     insert = f"INSERT INTO rowlock_history (id, at, minutes, expires_at, queue, job, {', '.join(COLUMNS)})"
-    upsert = db.dialect.or_increment("rowlock_history", "id", *COLUMNS)
+    # A bitwise OR keeps the condition short. MySQL repeats it for each column.
+    readable = f"({' | '.join(f'rowlock_history.{name}' for name in COLUMNS)}) BETWEEN 0 AND {MAX_COUNTER}"
+    upsert = db.dialect.or_increment("rowlock_history", "id", *COLUMNS, only_if=readable)
     for part in batched(rows, _ROWS_PER_INSERT):
         values: list[str] = []
         params: dict[str, Any] = {}

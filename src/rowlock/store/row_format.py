@@ -7,13 +7,14 @@ whose content can't be decoded is skipped and left unchanged, because a newer re
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from sqlalchemy import Column, Select
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.validation import shown
 from rowlock.store.types import as_str
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 MAX_CHECKED = 200
-"""The number of rows of each table that `app.status()` decodes."""
+"""The number of rows of each table that `app.status()` decodes by default, and that it reads at a time."""
 MAX_LOGGED = 1_000
 log = logging.getLogger("rowlock")
 
@@ -61,10 +62,18 @@ class RowFormat(Generic[T]):
             return False
         return True
 
-    def find_unreadable(self, conn: Connection) -> list[str]:
-        """Return the keys of the unreadable rows among the first `MAX_CHECKED`, formatted for a message."""
-        rows = conn.execute(self.checked.limit(MAX_CHECKED)).all()
-        return [self._key_of(row) for row in rows if not self.is_readable(row)]
+    def find_unreadable(self, conn: Connection, max_rows: int = MAX_CHECKED) -> list[str]:
+        """Return the keys of the unreadable rows among the first `max_rows`, formatted for a message."""
+        return [self._key_of(row) for row in self._first(conn, max_rows) if not self.is_readable(row)]
+
+    def _first(self, conn: Connection, max_rows: int) -> Iterator[Any]:
+        if max_rows <= MAX_CHECKED:
+            yield from conn.execute(self.checked.limit(max_rows)).all()
+            return
+        id_column, *_ = self.key.table.primary_key
+        ids = conn.scalars(self.checked.with_only_columns(id_column).limit(max_rows)).all()
+        for page in batched(list(dict.fromkeys(ids)), MAX_CHECKED):
+            yield from conn.execute(self.checked.where(id_column.in_(page))).all()
 
     def _key_of(self, row: Any) -> str:
         return shown(as_str(getattr(row, self.key.name)))

@@ -59,6 +59,8 @@ class ConsumedTable:
     """Creates a finding at the handler's declaration, from a code and a message."""
     counts: Callable[[Connection, Database, Collection[State]], list[Count] | None]
     """Counts the rows in these states. Returns None if the table can't be read. Call it outside a transaction."""
+    find_unreadable: Callable[[Connection, Database, int], list[str]]
+    """Returns the ids of the rows that can't be decoded, among that many unfinished ones, formatted for a message."""
 
 
 class Feature(StoreFeature):

@@ -1,7 +1,7 @@
 """Merge the stored calls of a key into its job, or into that job's successor.
 
 A transaction merges a key only after locking all of the key's visible rows. A call's row is deleted only once a job has
-the call's arguments, or a later call replaces it.
+the call's arguments, or a later call replaces it. An unreadable row is never deleted.
 """
 
 from __future__ import annotations
@@ -90,20 +90,26 @@ class Merge:
         return self._bursts([locked[id] for id in ids] for ids in groups if all(id in locked for id in ids))
 
     def _bursts(self, groups: Iterable[list[Any]]) -> list[_Burst]:
-        """Read the last call of each group of locked rows. If it is unreadable, use the call before it."""
+        """Return a burst for each group of locked rows. Leave out unreadable calls, so that nothing replaces them."""
+        groups = list(groups)
+        last_ids = {last.id for last in map(last_call, groups) if last is not None}
+        unread = {row.id: row for rows in groups for row in rows if row.status != CallStatus.COMMIT}
+        calls: dict[int, DebouncedCall] = {}
+        for id, call in sql.calls_of(self._conn, self._db, list(unread)):
+            del unread[id]
+            if id in last_ids:
+                calls[id] = call
+        self._unreadable += unread.values()
+        tokens = {row.token for row in unread.values()}
         bursts: list[_Burst] = []
-        while groups:
-            by_last: dict[int, tuple[list[Any], Any]] = {}
-            for rows in groups:
-                if (last := last_call(rows)) is None:  # only markers: a savepoint has undone their calls
-                    self._discard(rows)
-                else:
-                    by_last[last.id] = rows, last
-            calls = sql.calls_of(self._conn, self._db, by_last)
-            bursts += [_Burst(*by_last[id], call) for id, call in calls.items()]
-            unreadable = [each for id, each in by_last.items() if id not in calls]
-            self._unreadable += [last for _, last in unreadable]
-            groups = [[row for row in rows if row.token != last.token] for rows, last in unreadable]
+        for group in groups:
+            rows = [row for row in group if row.token not in tokens]
+            if (last := last_call(rows)) is None:  # only markers: a savepoint has undone their calls
+                self._discard(rows)
+                continue
+            if last.id not in calls:
+                calls.update(sql.calls_of(self._conn, self._db, [last.id]))
+            bursts.append(_Burst(rows, last, calls[last.id]))
         return bursts
 
     def _release_jobs_of_unreadable(self, except_ids: Collection[int]) -> None:

@@ -152,11 +152,11 @@ SELECT id, status, token, job_id, created_at FROM rowlock_debounce {db.dialect.i
     return found
 
 
-def calls_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, DebouncedCall]:
-    """Return the calls that these rows store. Unreadable ones are missing."""
-    c = schema.debounce.c
-    rows = (row for part in _chunks(ids) for row in fetch(conn, select(schema.debounce).where(c.id.in_(part))))
-    return {row.id: call for row, call in _CALLS.read(db, rows)}
+def calls_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> Iterator[tuple[int, DebouncedCall]]:
+    """Yield the readable calls of these rows, each with its row's id. Only one page is in memory at a time."""
+    for part in _chunks(ids):
+        rows = fetch(conn, select(schema.debounce).where(schema.debounce.c.id.in_(part)))
+        yield from ((row.id, call) for row, call in _CALLS.read(db, rows))
 
 
 def update_row(

@@ -36,6 +36,7 @@ class QueueTablesFeature(ConsumerFeature):
     def consumed_tables(self, app: AppView) -> Iterator[ConsumedTable]:
         for each in subscriptions_of(app):
             from rowlock.features.queue_tables.sql.counts import count_rows
+            from rowlock.features.queue_tables.sql.unreadable import find_unreadable
 
             slots = slots_of_subscription(app.settings, each)
             yield ConsumedTable(
@@ -46,6 +47,7 @@ class QueueTablesFeature(ConsumerFeature):
                 slots,
                 partial(_finding, each),
                 partial(count_rows, each),
+                partial(find_unreadable, each),
             )
 
     @override

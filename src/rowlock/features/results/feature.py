@@ -26,6 +26,7 @@ class ResultsFeature(Feature):
     """Saves a result with its job's settlement, and wakes the callers in this process that wait for it."""
 
     name = "results"
+    row_formats = (sql.ROW_FORMAT,)
     tables = {schema.result: Expiry("expires_at", "1h")}
 
     @override

@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
+import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
@@ -15,10 +16,17 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached
+from rowlock.store.row_format import RowFormat
 from rowlock.store.types import uncached
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
+
+ROW_FORMAT = RowFormat(
+    schema.result.c.job_id,
+    lambda row: msgspec.json.decode(row.value, type=msgspec.Raw),
+    select(schema.result).order_by(schema.result.c.job_id.desc()),
+)
 
 
 class Found(NamedTuple):

@@ -129,7 +129,10 @@ def declared_error(name: str) -> InvalidState:
 def create(conn: Connection, db: Database, definition: Definition, start: datetime | None = None) -> None:
     """Store a declared schedule if it is missing. Its cursor is copied from an alias, else it is `start` or now."""
     aliases = sql.lock(conn, definition.names[1:])
-    if is_changed(definition, aliases) or sql.lock_or_create(conn, db, definition.name) is not None:
+    if is_changed(definition, aliases) or not all(map(sql.ROW_FORMAT.is_readable, aliases)):
+        return
+    # A row with a damaged name exists, although `register` didn't find it by that name.
+    if sql.read(conn, db, [definition.name]) or sql.lock_or_create(conn, db, definition.name) is not None:
         return
     if aliases:
         _inherit(conn, db, definition, aliases)
@@ -190,6 +193,8 @@ def _take_over(conn: Connection, db: Database, definition: Definition, expected_
         rows = sql.lock(conn, definition.names, skip_locked=True)
         if is_name_taken(rows):  # no rollback could bring a run-time schedule back
             return False
+        if not all(map(sql.ROW_FORMAT.is_readable, rows)):
+            return False
         old = {heartbeats.version(row.name, row.fingerprint) for row in rows if is_changed(definition, [row])}
         if len(rows) < expected_rows or old & heartbeats.live_versions(conn, database_now(conn, db)):
             return False
@@ -200,10 +205,10 @@ def _take_over(conn: Connection, db: Database, definition: Definition, expected_
 
 
 def accept(conn: Connection, db: Database, definition: Definition, by: str | None) -> bool:
-    """Store a declared schedule's changed times. Return False if they are unchanged."""
+    """Store a declared schedule's changed times, or replace its unreadable row. Return False if neither is needed."""
     if not (rows := sql.lock(conn, definition.names)):
         raise not_found(db, definition.name, "; it gets its cursor when the first worker starts")
-    if not is_changed(definition, rows):
+    if not is_changed(definition, rows) and all(map(sql.ROW_FORMAT.is_readable, rows)):
         return False
     _redefine(conn, db, definition, rows, catch_up=False)
     audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by=by)

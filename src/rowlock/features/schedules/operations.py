@@ -169,6 +169,8 @@ class Schedules:
     def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """Accept a declared schedule's changed times. They apply from now on, and missed runs are skipped.
 
+        This also replaces a row that can't be read.
+
         Args:
             name: The schedule's name.
             by: The person or program that does it, for the audit log, at most 255 bytes.

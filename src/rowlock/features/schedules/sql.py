@@ -135,8 +135,8 @@ def _check(row: Any) -> None:
         raise ValueError("the id isn't the hash of the name")
     if not all(EARLIEST <= time < LATEST for time in (row.cursor_at, *_times(row.backlog))):
         raise ValueError("a time is out of range")
+    msgspec.json.decode(row.timing, type=_Timing)
     if not row.fingerprint:
-        msgspec.json.decode(row.timing, type=_Timing)
         decode_call(row.request)
 
 

@@ -299,10 +299,10 @@ class Dialect(ABC):
         For each character of the word, `characters` has a string of its case variants, the lowercase one first.
         """
 
-    def or_increment(self, table: str, key: str, *columns: str) -> str:
-        """Return an upsert clause that increments these columns if a row with the same `key` exists."""
+    def or_increment(self, table: str, key: str, *columns: str, only_if: str) -> str:
+        """Return an upsert clause that increments these columns of the row with the same `key`, if `only_if` holds."""
         changes = ", ".join(f"{column} = {table}.{column} + excluded.{column}" for column in columns)
-        return f"ON CONFLICT ({key}) DO UPDATE SET {changes}"
+        return f"ON CONFLICT ({key}) DO UPDATE SET {changes} WHERE {only_if}"
 
     def or_update(self, key: str, *columns: str) -> str:
         """Return an upsert clause that overwrites these columns if a row with the same `key` exists."""

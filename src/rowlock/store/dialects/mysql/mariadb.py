@@ -44,8 +44,8 @@ class MariaDB(MySQL):
         super().__init__()
         self.enqueue = MariaDBEnqueue(self)
 
-    def or_increment(self, table: str, key: str, *columns: str) -> str:
-        changes = ", ".join(f"{column} = {table}.{column} + VALUES({column})" for column in columns)
+    def or_increment(self, table: str, key: str, *columns: str, only_if: str) -> str:
+        changes = ", ".join(f"{column} = {table}.{column} + IF({only_if}, VALUES({column}), 0)" for column in columns)
         return f"ON DUPLICATE KEY UPDATE {changes}"
 
     def or_update(self, key: str, *columns: str) -> str:

@@ -1,0 +1,43 @@
+"""Find a subscription's rows that its handler can't take, for `app.status()`."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read
+from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
+from rowlock.model.batched import batched
+from rowlock.model.validation import shown
+from rowlock.store.db import SqlContext, savepoint
+from rowlock.store.row_format import MAX_CHECKED
+
+
+def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlContext, max_rows: int) -> list[str]:
+    """Return the ids of the unreadable rows among the first `max_rows` unfinished ones, formatted for a message."""
+    queue, found = TableQueue(db, subscription, Timing(0, 0)), list[str]()
+    try:
+        with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
+            ids = conn.scalars(sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows)).all()
+            for page in batched(ids, MAX_CHECKED):
+                rows = read(conn, queue, sa.select(*queue.columns).where(by_ids(db, queue, page)).order_by(queue.id))
+                found += [shown(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
+    except DBAPIError as error:  # the diagnosis reports a table that can't be read
+        if error.connection_invalidated:
+            raise
+    return found
+
+
+def _is_readable(conn: Connection, queue: TableQueue, row: Any) -> bool:
+    if isinstance(row, Unreadable):
+        return False
+    try:
+        queue.subscription.read(queue.payload_of(conn, row))
+    except Exception:  # noqa: BLE001 - this runs the user's column types and validators
+        return False
+    return True
