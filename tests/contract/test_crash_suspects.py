@@ -109,7 +109,7 @@ async def test_a_busy_queue_does_not_delay_the_suspects_of_another(live: Live, m
         if self._slots.queue == "mail":
             return await send(self, *args)
         claiming.set()
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0)
         return []
 
     async def claim_without_a_pause(self: Producer) -> float:

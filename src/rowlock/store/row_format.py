@@ -70,7 +70,7 @@ class RowFormat(Generic[T]):
         if max_rows <= MAX_CHECKED:
             yield from conn.execute(self.checked.limit(max_rows)).all()
             return
-        id_column, *_ = self.key.table.primary_key
+        id_column = self.checked.selected_columns[self.key.table.primary_key.columns.keys()[0]]
         ids = conn.scalars(self.checked.with_only_columns(id_column).limit(max_rows)).all()
         for page in batched(list(dict.fromkeys(ids)), MAX_CHECKED):
             yield from conn.execute(self.checked.where(id_column.in_(page))).all()

@@ -15,7 +15,6 @@ from rowlock.store.engines import has_worked_since
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
-from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.monitoring.error_log import log_failure
@@ -134,7 +133,7 @@ class TransactionalRun:
             attempt.report_failure(error)
             attempt.abort_commit(Raised(error))
         elif error is not None:
-            reports.log_undone(db, attempt.record, error)
+            attempt.log_undone(error)
 
     async def _asettle(self, transaction: HandlerTransaction, settlements: Sequence[Settlement]) -> None:
         conn = transaction.aconnection
