@@ -286,7 +286,7 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
 def has_worked_since(conn: Connection, _db: SqlContext, since: float) -> bool:
     """Return whether this connection was opened before the monotonic time `since`. Raises if it no longer works."""
     conn.exec_driver_sql("SELECT 1")
-    return conn.info[MADE_AT] < since
+    return conn.info.get(MADE_AT, since) < since
 
 
 async def drop(conn: AsyncConnection) -> None:
