@@ -15,7 +15,7 @@ from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import django_backends, idle, notify, pages, schedules, snapshot, steps
+from bench import django_backends, idle, notify, pages, schedules, snapshot, steps, tenants
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
 from bench.places import Place, persistent_place, place
@@ -183,6 +183,14 @@ def _pages(here: Place, options: argparse.Namespace, results: Results) -> None:
         results.add(here.kind, "pages", {"path": path, "records": records}, {"ms": ms}, text)
 
 
+def _tenants(here: Place, options: argparse.Namespace, results: Results) -> None:
+    schemas = 4 if options.quick else 200
+    if here.kind == "postgresql" and not results.has(here.kind, "tenants", {"path": "/", "schemas": schemas}):
+        for path, ms in tenants.measure(here, schemas).items():
+            text = f"{ms:>7.1f} ms with {schemas} schemas   {path}"
+            results.add(here.kind, "tenants", {"path": path, "schemas": schemas}, {"ms": ms}, text)
+
+
 def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
     libraries = django_backends.available(here)
     for task in django_backends.TASKS if libraries else ():
@@ -229,6 +237,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "steps": _steps,
     "snapshot": _snapshot,
     "pages": _pages,
+    "tenants": _tenants,
     "django": _django,
     "celery": _celery,
 }

@@ -319,15 +319,16 @@ def test_commands_and_the_dashboard_cover_the_schemas(
         assert ["of-b" in cli("jobs", "list", "--json", "--schema", name).out for name in "ab"] == [False, True]
         assert cli("schedules", "put", "nightly", "record", "@daily", "--schema", "b").code == 0
         assert [each.database for each in app.schedules.list()] == ["default.b"]
-        for command in ("jobs", "list"), ("jobs", "replay", "--state", "dead"), ("queues", "pause", "default"):
-            assert "only the main schema" in cli(*command).err
-            assert "only the main schema" not in cli(*command, "--schema", "default").err
+        assert "of-b" in cli("jobs", "list").out
+        for command in ("jobs", "replay", "--state", "dead", "--yes"), ("queues", "pause", "default"):
+            assert "--all-schemas" in cli(*command).sentence
+            assert cli(*command, "--schema", "default").code == 0
         assert "no database or schema 'bb' is configured; did you mean b?" in cli("jobs", "list", "--schema", "bb").err
     visitor = Visitor(app.dashboard(authorize=by_name))
     monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
     assert "/in/default.b/" in visitor.get("/").text
     assert ["of-b" in visitor.text(f"/in/default.{name}/queues") for name in "ab"] == [False, True]
-    assert visitor.get("/in/b/queues").status_code == 404  # `authorize` knows a schema by one name
+    assert visitor.get("/in/b/queues").status_code == 404
 
 
 # contract: V3

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, SafeError
+from rowlock import Access, App, SafeError
+from rowlock.testing import TestApp
 from support.browser import browser, served
+from support.tenants import Shop
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.rest
@@ -109,3 +111,27 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         assert "Queues" not in page.frames[1].content()
     assert [each for each in requests if not each.startswith((url, "about:"))] == []
     assert [each for each in wrong if "frame-ancestors" not in each and "X-Frame-Options" not in each] == []
+
+
+def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
+    chromium: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: V6
+    monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
+    names = [f"tenant_{n:02}" for n in range(24)]
+    shop, orders = Shop(names), {name: [4700 + n, 4800 + n] for n, name in enumerate(names) if n % 2}
+    with TestApp(shop.app) as t, served(shop.app.dashboard(authorize=lambda _: Access("ada", act=True))) as address:
+        shop.outage(t, dict(orders.items()))
+        page = chromium.new_page()
+        page.goto(address)
+        assert page.locator("h1").inner_text() == "1 problem needs you"
+        page.get_by_text("24 jobs are dead in 12 schemas: shop.charge (PartnerDown)").click()
+        page.get_by_role("link", name="Replay all").click()
+        page.get_by_role("heading", name="Replay 24 jobs in 12 schemas?").wait_for()
+        assert re.findall(r"tenant_\d+", page.locator(".schemas").inner_text()) == list(orders)
+        page.get_by_role("button", name="Replay 24 jobs").click()
+        page.get_by_text("24 jobs replayed.").wait_for()
+        t.drain()
+        page.get_by_role("link", name="Overview").click()
+        page.get_by_role("heading", name=re.compile("All is quiet|Nothing needs you")).wait_for()
+        page.close()
+    assert sorted(shop.charged) == [(name, order) for name, own in orders.items() for order in own]

@@ -64,7 +64,7 @@ class Diagnosis:
         yield from self._overruns()
         yield from self._failure_rates()
         yield from self._retrying()
-        yield from self._dead_letters()
+        yield from dead_letters(self.failures)
 
     def _older(self, since: datetime | None, limit: timedelta) -> bool:
         """Return whether `since` is more than `limit` ago. None (a queue table without `run_at`) counts as older."""
@@ -230,14 +230,7 @@ class Diagnosis:
                 by_job.update({each.job: each.count, None: each.count})
             advice = f"Fix the cause. Then `{self._db.program} jobs run-now` skips the rest of the back-off."
             is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items())
-            yield replace(_of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
-
-    def _dead_letters(self) -> Iterator[Problem]:
-        if blocked := [each for each in self.failures if each.state is State.BLOCKED]:
-            advice = "Deploy code that can run them, then replay them. Or purge them."
-            yield _of_groups(ProblemKind.BLOCKED, blocked, advice)
-        if dead := [each for each in self.failures if each.state is State.DEAD]:
-            yield _of_groups(ProblemKind.DEAD, dead, "Fix the cause, then replay them. Or purge them.")
+            yield replace(of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
 
     def _table(self, queue: QueueInfo) -> Iterator[Problem]:
         rows, logs = partial(_are, noun="row"), "The workers' logs have the errors. Fix the cause"
@@ -253,14 +246,23 @@ class Diagnosis:
             yield Problem(ProblemKind.DEAD, summary, f"{logs}, then reset or delete the rows.", count=queue.dead)
 
 
-def _of_groups(kind: ProblemKind, groups: Sequence[Failure], advice: str) -> Problem:
+def dead_letters(groups: Sequence[Failure]) -> Iterator[Problem]:
+    """Yield one problem for the blocked jobs of these failure groups, and one for the dead."""
+    if blocked := [each for each in groups if each.state is State.BLOCKED]:
+        advice = "Deploy code that can run them, then replay them. Or purge them."
+        yield of_groups(ProblemKind.BLOCKED, blocked, advice)
+    if dead := [each for each in groups if each.state is State.DEAD]:
+        yield of_groups(ProblemKind.DEAD, dead, "Fix the cause, then replay them. Or purge them.")
+
+
+def of_groups(kind: ProblemKind, groups: Sequence[Failure], advice: str, *, where: str = "") -> Problem:
     """Summarize the failure groups of one state, and name the largest."""
     count, largest = sum(each.count for each in groups), max(groups, key=attrgetter("count"))
     cause = (largest.error or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
     share = "" if len(groups) == 1 else f"{largest.count:,} of them "
     return Problem(
         kind,
-        f"{_are(count, 'job')} {kind}: {share}{largest.job}{f' ({cause})' if cause else ''}",
+        f"{_are(count, 'job')} {kind}{where}: {share}{largest.job}{f' ({cause})' if cause else ''}",
         advice,
         ("jobs", "list", "--state", kind.value),
         count=count,

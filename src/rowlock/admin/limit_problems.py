@@ -43,6 +43,7 @@ def limit_problems(
             command,
             needs_attention=is_late,
             count=count,
+            limit=name,
             job_id=first.id if first else None,
         )
 

@@ -11,6 +11,8 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.admin.diagnosis import Diagnosis
 from rowlock.admin.queues import QueueInfo
+from rowlock.admin.schemas.problems import merge_problems
+from rowlock.admin.schemas.scope import all_schemas
 from rowlock.admin.unreadable_rows import unreadable_rows
 from rowlock.databases import pick, pick_all
 from rowlock.errors import ArgumentError, DatabaseUnavailable
@@ -54,9 +56,11 @@ class Status:
     """The result of `app.status()`."""
 
     problems: tuple[Problem, ...]
-    """The problems of all databases. Those that need attention come first."""
+    """The problems of all databases. Those that need attention come first. Schemas with the same problem share one."""
     databases: tuple[DatabaseStatus, ...]
     """The databases that could be read. The others cause a problem of the kind `unreadable`."""
+    unreadable: tuple[Problem, ...] = ()
+    """That problem, for each database that couldn't be read."""
 
     @property
     def needs_attention(self) -> bool:
@@ -66,8 +70,8 @@ class Status:
 
 def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int) -> Status:
     """Diagnose one database, or all. Raises ArgumentError, or DeclarationError for an unknown name."""
-    limit, results = _checked(max_wait, max_rows), _Results()
-    for db in results.databases_to_read(app, database):
+    limit, results = _checked(max_wait, max_rows), _Results(app)
+    for db in results.databases_to_read(database):
         try:
             results.add(db.run(with_lock_timeout(database_status), app, limit, max_rows))
         except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
@@ -77,8 +81,8 @@ def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int
 
 async def astatus(app: AppView, database: str | None, max_wait: Duration, max_rows: int) -> Status:
     """`status` for async code."""
-    limit, results = _checked(max_wait, max_rows), _Results()
-    for db in results.databases_to_read(app, database):
+    limit, results = _checked(max_wait, max_rows), _Results(app)
+    for db in results.databases_to_read(database):
         try:
             results.add(await db.aread(with_lock_timeout(database_status), app, limit, max_rows))
         except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
@@ -98,7 +102,7 @@ def database_status(
     queues, failures = diagnosis.queues, diagnosis.failures
     return DatabaseStatus(
         db.name,
-        _by_urgency(replace(each, database=db.name) for each in problems),
+        by_urgency(replace(each, database=db.name) for each in problems),
         workers=len(diagnosis.workers),
         slots=diagnosis.slots,
         due=sum(each.pending.due for each in queues),
@@ -120,34 +124,45 @@ def _checked(max_wait: Duration, max_rows: int) -> timedelta:
 class _Results:
     """The diagnoses and errors of the databases that were read so far."""
 
-    def __init__(self) -> None:
+    def __init__(self, app: AppView) -> None:
+        self._app = app
         self._databases: list[DatabaseStatus] = []
-        self._problems: list[Problem] = []
+        self._unreadable: list[Problem] = []
         self._unavailable: set[str] = set()
 
-    def databases_to_read(self, app: AppView, name: str | None) -> Iterator[Database]:
+    def databases_to_read(self, name: str | None) -> Iterator[Database]:
         """Yield the databases to diagnose. Skip an unreachable database's tenant schemas, as each would time out."""
-        wanted = pick_all(app.databases, name) if app.databases else [pick(app.databases, name)]
+        databases = self._app.databases
+        wanted = pick_all(databases, name) if databases else [pick(databases, name)]
         return (db for db in wanted if db.declared_name not in self._unavailable)
 
     def add(self, found: DatabaseStatus) -> None:
         self._databases.append(found)
-        self._problems += found.problems
 
     def add_error(self, db: Database, error: Exception) -> None:
         if isinstance(error, DatabaseUnavailable):
             self._unavailable.add(db.name)
-        summary = f"Database {db.name!r} can't be read"
-        if isinstance(error, DBAPIError) and db.dialect.errors.is_lock_timeout(error):
-            advice = "Another session has locked one of its tables. Wait for that session, or end it."
-        else:
-            advice = f"Check that it is reachable and migrated. The error was: {describe_error(error)}"
-        self._problems.append(Problem(ProblemKind.UNREADABLE, summary, advice, database=db.name))
+        self._unreadable.append(unreadable(db, error))
 
     def status(self) -> Status:
-        return Status(_by_urgency(self._problems), tuple(self._databases))
+        problems = [*self._unreadable, *(problem for each in self._databases for problem in each.problems)]
+        schemas = {db.name for db in all_schemas(self._app.databases)}
+        failures = {each.name: each.failures for each in self._databases if each.name in schemas}
+        merged = merge_problems((each for each in problems if each.database in schemas), failures)
+        others = (each for each in problems if each.database not in schemas)
+        return Status(by_urgency([*merged, *others]), tuple(self._databases), tuple(self._unreadable))
 
 
-def _by_urgency(problems: Iterable[Problem]) -> tuple[Problem, ...]:
+def unreadable(db: Database, error: Exception) -> Problem:
+    """Return the problem of a database whose reading has raised this error."""
+    if isinstance(error, DBAPIError) and db.dialect.errors.is_lock_timeout(error):
+        advice = "Another session has locked one of its tables. Wait for that session, or end it."
+    else:
+        advice = f"Check that it is reachable and migrated. The error was: {describe_error(error)}"
+    return Problem(ProblemKind.UNREADABLE, f"Database {db.name!r} can't be read", advice, database=db.name)
+
+
+def by_urgency(problems: Iterable[Problem]) -> tuple[Problem, ...]:
+    """Sort problems: those that need attention first, and causes before their effects."""
     kinds = list(ProblemKind)
     return tuple(sorted(problems, key=lambda each: (not each.needs_attention, kinds.index(each.kind), -each.count)))

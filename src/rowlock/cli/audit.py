@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from dataclasses import asdict
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
 from rowlock.cli.jobs import After, Limit
-from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
+from rowlock.cli.schemas import covering, table_in
+
+if TYPE_CHECKING:
+    from rowlock.store.admin.audit import AuditEntry
 
 Actions = Literal[
     "replay",
@@ -48,29 +50,28 @@ def audit(
 ) -> None:
     """List what operators did in the last 90 days, newest first: when, what, how many, and by whom if it was given.
 
+    The list covers all schemas, unless --schema names one.
+
     \b
     Examples:
       rowlock audit newsroom.main:app
       rowlock audit --action purge --by ann --json
     """
-    with closing(application_for(app, database)) as loaded_app:
-        page = loaded_app.audit.list(action=action, by=by, limit=limit, after=after, database=database)
-    if json:
-        output.document({"items": [asdict(entry) for entry in page.items], "next": page.next})
-        return
-    output.table(
-        ("id", "at", "action", "of", "count", "by"),
-        [
-            (
-                str(entry.id),
-                output.instant(entry.at),
-                entry.action,
-                output.shortened(", ".join(f"{name}={value}" for name, value in entry.detail.items())),
-                str(entry.count),
-                entry.by or "",
-            )
-            for entry in page.items
-        ],
-    )
-    if page.next is not None:
-        output.note(f"there are more: --after {page.next}")
+    from rowlock.admin.schemas.paging import audit_page
+
+    with covering(app, database) as (loaded_app, scope):
+        page = audit_page(loaded_app.audit, scope, action=action, by=by, limit=limit, after=after)
+        if json:
+            items = [asdict(entry) | ({"database": name} if scope.has_several else {}) for name, entry in page.items]
+            output.document({"items": items, "next": page.next})
+            return
+        table_in(
+            scope, ("id", "at", "action", "of", "count", "by"), [(name, _row(entry)) for name, entry in page.items]
+        )
+        if page.next is not None:
+            output.note(f"there are more: --after {page.next}")
+
+
+def _row(entry: AuditEntry) -> tuple[str, ...]:
+    detail = output.shortened(", ".join(f"{name}={value}" for name, value in entry.detail.items()))
+    return str(entry.id), output.instant(entry.at), entry.action, detail, str(entry.count), entry.by or ""

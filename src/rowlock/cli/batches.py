@@ -11,9 +11,8 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
 from rowlock.cli.jobs import MAX_BIGINT, cell
-from rowlock.cli.lookup import application_for, program_of
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.model.problems import command_hint
 
 if TYPE_CHECKING:
     from rowlock.features.batches.sql import BatchStatus
@@ -30,24 +29,23 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
       rowlock batches show 7 newsroom.main:app
       rowlock batches show 7 --json
     """
+    from rowlock.databases import pick
+
     with closing(application_for(app, database)) as loaded_app:
         batch = loaded_app.batches.get(id, database=database)
-        program = program_of(loaded_app)
+        hint = pick(loaded_app.databases, database).command_hint("jobs", "explain", batch.waits_for)
     if json:
         output.document(asdict(batch))
         return
-    output.line(output.readable(_sentence(batch, program, database)) + "\n")
+    output.line(output.readable(_sentence(batch, hint)) + "\n")
     output.table(("field", "value"), [(name, cell(value)) for name, value in asdict(batch).items()])
 
 
-def _sentence(batch: BatchStatus, program: str, database: str | None) -> str:
+def _sentence(batch: BatchStatus, hint: str) -> str:
     if batch.ended_at is not None:
         return f"batch {batch.id} has ended, and job {batch.callback_id} ({batch.job!r}) was enqueued"
     left = batch.waiting + batch.blocked
     if not left:
         return f"all jobs of batch {batch.id} have ended; a worker will soon enqueue job {batch.job!r}"
     count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
-    return (
-        f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; "
-        f"{command_hint(database, 'jobs', 'explain', batch.waits_for, program=program)}"
-    )
+    return f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; {hint}"

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
@@ -31,12 +30,14 @@ from rowlock.cli.jobs import (
     age,
     note_unknown,
 )
-from rowlock.cli.lookup import application_for
+from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json
+from rowlock.cli.schemas import CHOOSE, AllSchemas, covering
 from rowlock.model.validation import counted
 
 if TYPE_CHECKING:
     from rowlock.admin.filters import JobFilter
+    from rowlock.admin.schemas.scope import Scope
     from rowlock.store.admin.bulk import BulkResult
 
 PROGRESS_STEP = 2_000
@@ -84,6 +85,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
+        all_schemas: AllSchemas = False,
         dry_run: DryRun = False,
         yes: Yes = False,
         json: Json = False,
@@ -109,26 +111,25 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         if id is None and not filtered and not runnable:
             raise CommandError("neither an ID nor a filter is given; give one, for example --job NAME")
 
-        with closing(application_for(app, database)) as loaded_app:
+        with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+            if scope.has_several and id is not None:
+                raise CommandError(NEEDS_SCHEMA)
+            if scope.has_several and yes and not (all_schemas or dry_run):
+                raise CommandError(f"there are {len(scope.databases):,} schemas; with --yes, {CHOOSE}")
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
             if runnable or restart:
                 method = partial(method, runnable=runnable, restart=restart)
-            run = partial(method, id, limit=limit, by=by, database=database, **filter)
+            run = partial(method, id, by=by, **filter)
+            if id is not None and verb == "cancel":
+                _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
+                return
             if id is None and not yes and not dry_run:
-                result = run(dry_run=True)
-                if result.count:
-                    _confirm(verb, done, result.count)
-                    # Change only the confirmed ids, because more jobs may match the filter by now.
-                    changed = run(ids=result.ids, progress=_progress(done, result.count))
-                    result = replace(changed, conflicts=changed.conflicts + result.conflicts)
+                results = _after_asking(scope, run, limit, verb, done)
             else:
-                result = run(dry_run=dry_run, progress=None if dry_run else _progress(done, None))
-            if id is None and not result.count:
+                results = _in_each(scope, partial(run, dry_run=dry_run), limit, None if dry_run else done)
+            if id is None and not any(each.count for each in results.values()):
                 note_unknown(loaded_app, job)
-        if id is not None and verb == "cancel":
-            _print_one(id, result, dry_run=dry_run, json=json)
-        else:
-            _print_result(result, done, dry_run=dry_run, json=json)
+            _print_result(scope, results, done, dry_run=dry_run, json=json)
 
     if verb != "replay":  # Typer reads the options from the signature
         signature = inspect.signature(change, eval_str=True)
@@ -158,6 +159,7 @@ replay = _command(
     Examples:
       rowlock jobs replay 42 newsroom.main:app
       rowlock jobs replay --runnable --yes
+      rowlock jobs replay --error httpx.ConnectError --all-schemas --yes
       rowlock jobs replay --state dead --job news.publish --dry-run
       rowlock jobs replay --category timed_out --older-than 1d --yes --json
     """,
@@ -237,13 +239,52 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
     return number, second
 
 
-def _confirm(verb: str, done: str, count: int) -> None:
+def _in_each(
+    scope: Scope, run: Callable[..., BulkResult], limit: int | None, done: str | None
+) -> dict[str, BulkResult]:
+    """Run a change in each schema, until `limit` jobs are changed in all. Report its progress if `done` is given."""
+    left = limit
+
+    def change(name: str) -> BulkResult | None:
+        nonlocal left
+        if left == 0:
+            return None
+        result = run(limit=left, database=name, progress=done and _progress(done, None))
+        left = left and left - result.count
+        return result
+
+    return {name: result for name, result in scope.each(change).items() if result is not None}
+
+
+def _after_asking(
+    scope: Scope, run: Callable[..., BulkResult], limit: int | None, verb: str, done: str
+) -> dict[str, BulkResult]:
+    """Count the jobs and ask. Then change only the confirmed ids, because more jobs may match the filter by now."""
+    planned = _in_each(scope, partial(run, dry_run=True), limit, None)
+    counts = {name: each.count for name, each in planned.items() if each.count}
+    if counts:
+        _confirm(scope, verb, done, counts)
+
+    def change(name: str) -> BulkResult:
+        changed = run(ids=planned[name].ids, database=name, progress=_progress(done, counts[name]))
+        return replace(changed, conflicts=changed.conflicts + planned[name].conflicts)
+
+    return {name: each for name, each in planned.items() if not each.count} | scope.each(change, counts)
+
+
+def _confirm(scope: Scope, verb: str, done: str, counts: Mapping[str, int]) -> None:
+    jobs = counted(sum(counts.values()), "job")
+    if scope.has_several:
+        jobs += f" in {counted(len(counts), 'schema')}"
     if not sys.stdin.isatty():
-        raise CommandError(
-            f"{counted(count, 'job')} would be {done}, and there is no terminal to ask on; give --yes, or --dry-run"
-        )
-    jobs = counted(count, "job")
+        raise CommandError(f"{jobs} would be {done}, and there is no terminal to ask on; give --yes, or --dry-run")
+    if scope.has_several:
+        output.note(_by_schema(counts))
     typer.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?", abort=True, err=True)
+
+
+def _by_schema(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} in {name}" for name, count in counts.items())
 
 
 def _progress(done: str, total: int | None) -> Callable[[int], None]:
@@ -259,7 +300,12 @@ def _progress(done: str, total: int | None) -> Callable[[int], None]:
     return report
 
 
-def _print_result(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
+def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *, dry_run: bool, json: bool) -> None:
+    from rowlock.admin.schemas.sums import sum_results
+
+    result, counts = sum_results(results), {name: each.count for name, each in results.items() if each.count}
+    if scope.has_several:
+        result = replace(result, new_ids=())  # an id means nothing without its schema
     more = ", or asked to stop if running" if done == "cancelled" else ""
     if result.conflicts:
         more = f"; {result.conflicts} stay as they are, because other jobs that are pending or running have their keys"
@@ -270,11 +316,14 @@ def _print_result(result: BulkResult, done: str, *, dry_run: bool, json: bool) -
         )
     if len(result.new_ids) == 1:
         more = f" as job {result.new_ids[0]}{more}"
+    if scope.has_several and counts:
+        more += f" ({_by_schema(counts)})"
+    schemas = {"schemas": counts} if scope.has_several else {}
     new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
     unknown = {"unknown": result.unknown} if result.unknown else {}
     output.answer(
         f"{counted(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
-        {"count": result.count, "conflicts": result.conflicts, **unknown, **new_ids, "dry_run": dry_run},
+        {"count": result.count, "conflicts": result.conflicts, **unknown, **new_ids, **schemas, "dry_run": dry_run},
         json=json,
     )
 

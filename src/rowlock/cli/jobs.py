@@ -6,6 +6,8 @@ from contextlib import closing
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from enum import StrEnum
+from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,6 +17,7 @@ from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.output import instant, shortened
+from rowlock.cli.schemas import covering, table_in
 from rowlock.model.durations import SPANS, parsed
 from rowlock.model.error_text import innermost_frame
 from rowlock.model.settlement import Phase, State
@@ -87,8 +90,8 @@ Timeout = Annotated[
 ]
 Limit = Annotated[int, typer.Option(min=1, max=1000, help="The page size.")]
 After = Annotated[
-    int | None,
-    typer.Option(min=1, max=MAX_BIGINT, metavar="ID", help="Show the page after this job.", show_default=False),
+    str | None,
+    typer.Option(metavar="CURSOR", help="Show the next page. The page before prints its cursor.", show_default=False),
 ]
 Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MAX_BIGINT, help="The job's id.", show_default=False)]
 Payload = Annotated[
@@ -120,14 +123,23 @@ def list_(
 ) -> None:
     """List jobs, newest first and in pages. Every given filter must match.
 
+    The list covers all schemas, unless --schema names one.
+
     \b
     Examples:
       rowlock jobs list newsroom.main:app --state dead --limit 20
       rowlock jobs list --job news.publish --older-than 1d --json
       rowlock jobs list --search "order 4750" --since 7d
     """
-    with closing(application_for(app, database)) as loaded_app:
-        page = loaded_app.jobs.list(
+    from rowlock.admin.filters import checked_timeout
+    from rowlock.admin.schemas.paging import Cursor, time_shares
+
+    span = age(timeout or (search and "10s"), "--timeout")
+    with covering(app, database) as (loaded_app, scope):
+        cursor = Cursor(scope, after)
+        share = None if span is None else time_shares(scope, checked_timeout(span).total_seconds())
+        read = partial(
+            loaded_app.jobs.list,
             state=state,
             job=job,
             queue=queue,
@@ -142,23 +154,24 @@ def list_(
             waiting=waiting,
             search=search,
             limit=limit,
-            after=after,
-            timeout=age(timeout or (search and "10s"), "--timeout"),
-            database=database,
         )
+        pages = scope.each(lambda name: read(after=cursor.after[name], timeout=share and share(), database=name))
+        page = cursor.merge(pages, limit, attrgetter("created_at"))
+        searched_to = max((each.searched_to for each in pages.values() if each.searched_to), default=None)
         if not page.items:
             note_unknown(loaded_app, job)
-    if json:
-        output.document(
-            {"items": [_as_json(record) for record in page.items], "next": page.next, "searched_to": page.searched_to}
-        )
-        return
-    columns = ("id", "state", "job", "queue", "attempt", "run at", "key", "error")
-    output.table(columns, [_row(record) for record in page.items])
-    if page.searched_to is not None:
-        output.note(f"time limit reached; searched back to {instant(page.searched_to)}; continue: --after {page.next}")
-    elif page.next is not None:
-        output.note(f"there are more: --after {page.next}")
+        if json:
+            items = [
+                _as_json(record) | ({"database": name} if scope.has_several else {}) for name, record in page.items
+            ]
+            output.document({"items": items, "next": page.next, "searched_to": searched_to})
+            return
+        columns = ("id", "state", "job", "queue", "attempt", "run at", "key", "error")
+        table_in(scope, columns, [(name, _row(record)) for name, record in page.items])
+        if searched_to is not None:
+            output.note(f"time limit reached; searched back to {instant(searched_to)}; continue: --after {page.next}")
+        elif page.next is not None:
+            output.note(f"there are more: --after {page.next}")
 
 
 @exit_on_error
@@ -208,18 +221,21 @@ def show(
 def counts(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Count jobs by queue and state. Pending ones are split into due, retrying and scheduled.
 
-    More than 10,000 succeeded or cancelled jobs are estimated. Such a count begins with ~.
+    More than 10,000 succeeded or cancelled jobs are estimated. Such a count begins with ~. The counts are sums over
+    all schemas, unless --schema names one.
 
     \b
     Example:
       rowlock jobs counts newsroom.main:app
     """
-    with closing(application_for(app, database)) as loaded_app:
-        found = loaded_app.jobs.counts(database=database)
-    if json:
-        output.document(list(map(count_as_json, found)))
-        return
-    output.table(("queue", "state", "jobs", "due", "retrying", "scheduled"), list(map(_count, found)))
+    from rowlock.admin.schemas.sums import sum_counts
+
+    with covering(app, database) as (loaded_app, scope):
+        found = sum_counts(scope.each(lambda name: loaded_app.jobs.counts(database=name)))
+        if json:
+            output.document(list(map(count_as_json, found)))
+            return
+        output.table(("queue", "state", "jobs", "due", "retrying", "scheduled"), list(map(_count, found)))
 
 
 @exit_on_error

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from dataclasses import asdict
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
+from rowlock.cli.schemas import AllSchemas, answer_in, confirm_all, covering, table_in
+
+if TYPE_CHECKING:
+    from rowlock.store.admin.limits import LimitInfo
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The limit's name.", show_default=False)]
 Concurrency = Annotated[
@@ -32,30 +34,32 @@ def bare(context: typer.Context) -> None:
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Show each limit with its concurrency, its rate, and the number of running jobs.
 
+    Each schema has its own limits. Schemas with the same values share a row.
+
     \b
     Examples:
       rowlock limits list newsroom.main:app
       rowlock limits list --json
     """
-    with closing(application_for(app, database)) as loaded_app:
-        found = loaded_app.limits.list(database=database)
-    if json:
-        output.document([asdict(each) | {"every": each.every and each.every.total_seconds()} for each in found])
-        return
-    rows = [
-        (
-            each.name,
-            "" if each.concurrency is None else str(each.concurrency),
-            "" if each.rate is None else str(each.rate),
-            "" if each.every is None else f"{each.every.total_seconds():g} s",
-            "an operator" if each.is_set else "the program",
-            str(each.in_work),
-        )
-        for each in found
-    ]
-    output.table(("name", "concurrency", "rate", "every", "set by", "running"), rows)
-    if not rows:
-        typer.echo("A limit is listed when a worker has started that declares it.")
+    from rowlock.admin.schemas.scope import listed
+    from rowlock.admin.schemas.sums import sum_limits
+
+    with covering(app, database) as (loaded_app, scope):
+        found = sum_limits(scope.each(lambda name: loaded_app.limits.list(database=name)))
+        if json:
+            output.document(
+                [
+                    asdict(each)
+                    | {"every": each.every and each.every.total_seconds()}
+                    | ({"schemas": names} if scope.has_several else {})
+                    for each, names in found
+                ]
+            )
+            return
+        rows = [(listed(names, 2), _row(each)) for each, names in found]
+        table_in(scope, ("name", "concurrency", "rate", "every", "set by", "running"), rows)
+        if not rows:
+            typer.echo("A limit is listed when a worker has started that declares it.")
 
 
 @exit_on_error
@@ -66,6 +70,7 @@ def set_(
     rate: Rate = None,
     by: By = None,
     database: DatabaseOption = None,
+    all_schemas: AllSchemas = False,
     json: Json = False,
 ) -> None:
     """Change a limit for all workers. This survives deploys, until `rowlock limits reset`. 0 lets no job start.
@@ -75,14 +80,23 @@ def set_(
       rowlock limits set partner newsroom.main:app --concurrency 3
       rowlock limits set mail --rate 30 --by ann
     """
-    with closing(application_for(app, database)) as loaded_app:
-        loaded_app.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=database)
-    output.answer(f"limit {name!r} is changed, until you reset it", {"limit": name, "changed": True}, json=json)
+    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+        confirm_all(scope, f"Change limit {name!r}", all_schemas=all_schemas)
+        done = scope.each_that_has(
+            lambda schema: loaded_app.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=schema)
+        )
+        message = f"limit {name!r} is changed, until you reset it"
+        answer_in(scope, done, message, {"limit": name, "changed": True}, json=json)
 
 
 @exit_on_error
 def reset(
-    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+    name: Name,
+    app: Application = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    all_schemas: AllSchemas = False,
+    json: Json = False,
 ) -> None:
     """Remove a limit's override, so that its declared values apply again.
 
@@ -90,7 +104,19 @@ def reset(
     Example:
       rowlock limits reset partner newsroom.main:app
     """
-    with closing(application_for(app, database)) as loaded_app:
-        loaded_app.limits.reset(name, by=by, database=database)
-    message = f"limit {name!r} is as the program has declared it"
-    output.answer(message, {"limit": name, "changed": True}, json=json)
+    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+        confirm_all(scope, f"Reset limit {name!r}", all_schemas=all_schemas)
+        done = scope.each_that_has(lambda schema: loaded_app.limits.reset(name, by=by, database=schema))
+        message = f"limit {name!r} is as the program has declared it"
+        answer_in(scope, done, message, {"limit": name, "changed": True}, json=json)
+
+
+def _row(limit: LimitInfo) -> tuple[str, ...]:
+    return (
+        limit.name,
+        "" if limit.concurrency is None else str(limit.concurrency),
+        "" if limit.rate is None else str(limit.rate),
+        "" if limit.every is None else f"{limit.every.total_seconds():g} s",
+        "an operator" if limit.is_set else "the program",
+        str(limit.in_work),
+    )

@@ -14,7 +14,6 @@ from traceback import walk_tb
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from rowlock.cli import output
 from rowlock.cli.failing import CommandError
 from rowlock.errors import CronError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from rowlock.app import App
 
 VARIABLE = "ROWLOCK_APP"
+NEEDS_SCHEMA = "each schema has its own ids; give --schema NAME, or the database's name for its main schema"
 _REMEDY = "for example newsroom.main:app"
 _PASSWORD = re.compile(r"(://[^\s:/@]*):[^\s@]*@")
 
@@ -94,10 +94,10 @@ def application(argument: str | None) -> App:
 
 
 def application_for(argument: str | None, database: str | None) -> App:
-    """Import the application for a command that covers one schema. Warn if it has several and none was chosen."""
+    """Import the application for a command that takes an id. Raises CommandError if the id needs its schema."""
     found = application(argument)
     if database is None and found.schemas:
-        output.note("note: this command covers only the main schema; choose another with --schema NAME")
+        raise CommandError(NEEDS_SCHEMA)
     return found
 
 

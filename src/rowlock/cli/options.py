@@ -24,7 +24,7 @@ DatabaseOption = Annotated[
         "-d",
         metavar="NAME",
         show_default=False,
-        help="The database or the listed schema, if there are several.",
+        help="Only this database or listed schema, if there are several.",
     ),
 ]
 By = Annotated[str | None, typer.Option(metavar="NAME", help="Your name, for the audit.", show_default=False)]

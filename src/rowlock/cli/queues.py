@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,8 +10,8 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
 from rowlock.cli.jobs import count_as_json
-from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
+from rowlock.cli.schemas import AllSchemas, answer_in, confirm_all, covering
 
 if TYPE_CHECKING:
     from rowlock.admin.queues import QueueInfo
@@ -24,24 +23,41 @@ Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.", 
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """List the queues that this program serves, that have jobs, or that are paused.
 
-    `rowlock jobs counts` has the number of jobs in each state.
+    `rowlock jobs counts` has the number of jobs in each state. The numbers are sums over all schemas, unless --schema
+    names one.
 
     \b
     Examples:
       rowlock queues list newsroom.main:app
       rowlock queues list --json
     """
-    with closing(application_for(app, database)) as loaded_app:
-        found = loaded_app.queues.list(database=database)
-    if json:
-        output.document([asdict(queue) | {"counts": list(map(count_as_json, queue.counts))} for queue in found])
-        return
-    output.table(("queue", "paused", "workers", "table", "due", "running"), [_row(queue) for queue in found])
+    from rowlock.admin.schemas.scope import listed
+    from rowlock.admin.schemas.sums import sum_queues
+
+    with covering(app, database) as (loaded_app, scope):
+        found = sum_queues(scope.each(lambda name: loaded_app.queues.list(database=name)))
+        if json:
+            output.document(
+                [
+                    asdict(queue)
+                    | {"counts": list(map(count_as_json, queue.counts))}
+                    | ({"paused_in": paused} if scope.has_several else {})
+                    for queue, paused in found
+                ]
+            )
+            return
+        rows = [_row(queue, f" in {listed(paused)}" if scope.has_several and paused else "") for queue, paused in found]
+        output.table(("queue", "paused", "workers", "table", "due", "running"), rows)
 
 
 @exit_on_error
 def pause(
-    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+    name: Name,
+    app: Application = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    all_schemas: AllSchemas = False,
+    json: Json = False,
 ) -> None:
     """Stop all workers from claiming jobs of a queue, until it is resumed. Running jobs finish.
 
@@ -49,24 +65,33 @@ def pause(
     Examples:
       rowlock queues pause billing newsroom.main:app
       rowlock queues pause billing --by ann --json
+      rowlock queues pause billing --all-schemas
     """
-    with closing(application_for(app, database)) as loaded_app:
-        changed = loaded_app.queues.pause(name, by=by, database=database)
-        there = [each.name for each in loaded_app.queues.list(database=database) if each.counts or each.workers]
-    message = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
-    output.answer(message, {"queue": name, "paused": True, "changed": changed}, json=json)
-    if name not in there:  # another program may own the queue, but the name may also be a typo
-        known = ", ".join(map(repr, there)) or "none"
-        output.note(
-            output.readable(
-                f"this program doesn't serve a queue {name!r}, and it has no jobs; the known queues are {known}"
+    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+        confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
+        done = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, database=schema))
+        changed = any(done.values())
+        message = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
+        answer_in(scope, done, message, {"queue": name, "paused": True, "changed": changed}, json=json)
+        queues = scope.each(lambda schema: loaded_app.queues.list(database=schema)).values()
+        there = sorted({each.name for found in queues for each in found if each.counts or each.workers})
+        if name not in there:  # another program may own the queue, but the name may also be a typo
+            known = ", ".join(map(repr, there)) or "none"
+            output.note(
+                output.readable(
+                    f"this program doesn't serve a queue {name!r}, and it has no jobs; the known queues are {known}"
+                )
             )
-        )
 
 
 @exit_on_error
 def resume(
-    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+    name: Name,
+    app: Application = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    all_schemas: AllSchemas = False,
+    json: Json = False,
 ) -> None:
     """Resume a paused queue. Workers notice it at their next poll.
 
@@ -74,18 +99,20 @@ def resume(
     Example:
       rowlock queues resume billing newsroom.main:app
     """
-    with closing(application_for(app, database)) as loaded_app:
-        changed = loaded_app.queues.resume(name, by=by, database=database)
-    message = (
-        f"queue {name!r} is resumed, and workers claim from it again" if changed else f"queue {name!r} wasn't paused"
-    )
-    output.answer(message, {"queue": name, "paused": False, "changed": changed}, json=json)
+    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+        confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
+        done = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, database=schema))
+        changed = any(done.values())
+        state = "is resumed, and workers claim from it again" if changed else "wasn't paused"
+        answer_in(
+            scope, done, f"queue {name!r} {state}", {"queue": name, "paused": False, "changed": changed}, json=json
+        )
 
 
-def _row(queue: QueueInfo) -> tuple[str, ...]:
+def _row(queue: QueueInfo, where: str) -> tuple[str, ...]:
     return (
         queue.name,
-        output.instant(queue.paused_at),
+        output.instant(queue.paused_at) + where,
         "" if queue.workers is None else str(queue.workers),
         queue.table or "",
         *(("?", "?") if queue.unreadable else (str(queue.pending.due), str(queue.running))),

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from rowlock.model.problems import Problem
 
 COUNTS = ("workers", "due", "running", "retrying", "scheduled", "dead", "blocked")
+MAX_NAMED = 20
 MaxWait = Annotated[str, typer.Option(metavar="DURATION", help="How long a due job may wait, such as 30s or 2h.")]
 MaxRows = Annotated[int, typer.Option(metavar="N", help="How many rows of each table to check for unreadable ones.")]
 
@@ -35,7 +36,7 @@ def status(
 
     It checks all databases and queue tables for missing workers, unserved and paused queues, old backlog, hanging
     lock holders, full limits, stuck batches, a high failure rate, retrying, dead and blocked jobs, and schedules that
-    are late or skip their runs.
+    are late or skip their runs. A problem that several schemas have is reported once.
 
     \b
     Examples:
@@ -60,11 +61,16 @@ def _command(program: str, problem: Problem, app: str | None) -> str | None:
 
 
 def _print(found: Status, program: str, app: str | None, *, several: bool) -> None:
+    from rowlock.admin.schemas.scope import listed
+
     if not found.needs_attention:
         output.line("Nothing needs attention.\n")
     for each in found.problems:
-        label, where = "PROBLEM" if each.needs_attention else "notice", f"[{each.database}] " if several else ""
+        label = "PROBLEM" if each.needs_attention else "notice"
+        where = f"[{each.database}] " if several and not each.schemas else ""
         output.line(output.readable(f"{label:9}{where}{each.summary}"))
+        if each.schemas:
+            output.line(output.readable(f"{'':9}Schemas: {listed(each.schemas, MAX_NAMED)}"))
         output.line(output.readable(f"{'':9}{each.advice}"))
         if command := _command(program, each, app):
             output.line(output.readable(f"{'':9}$ {command}"))

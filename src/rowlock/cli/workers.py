@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import closing
 from dataclasses import asdict
 
 import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application, program_of
+from rowlock.cli.lookup import program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
+from rowlock.cli.schemas import covering
 
 
 @exit_on_error
@@ -19,33 +19,34 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
     """List the worker processes: host and process, version, slots of each queue, and what they are doing.
 
     Workers write a heartbeat once a minute. One that was killed is listed as silent for an hour. The list has the
-    workers of all programs that use this database.
+    workers of all programs that use this database, or one of its schemas.
 
     \b
     Examples:
       rowlock workers newsroom.main:app
       rowlock workers --json
     """
-    with closing(application(app)) as loaded_app:
-        found = loaded_app.workers.list(database=database)
-        program = program_of(loaded_app)
-    if json:
-        output.document([asdict(each) for each in found])
-        return
-    rows = [
-        (
-            each.name,
-            "alive" if each.is_alive else f"silent since {output.instant(each.seen_at)}",
-            output.instant(each.started_at),
-            each.version,
-            _counts(each.queues),
-            _counts(each.running),
-        )
-        for each in found
-    ]
-    output.table(("worker", "state", "started", "version", "slots", "running"), rows)
-    if not rows:
-        typer.echo(f"No worker is running. `{program} run` starts one.")
+    from rowlock.admin.schemas.sums import sum_workers
+
+    with covering(app, database) as (loaded_app, scope):
+        found = sum_workers(scope.each(lambda name: loaded_app.workers.list(database=name)))
+        if json:
+            output.document([asdict(each) for each in found])
+            return
+        rows = [
+            (
+                each.name,
+                "alive" if each.is_alive else f"silent since {output.instant(each.seen_at)}",
+                output.instant(each.started_at),
+                each.version,
+                _counts(each.queues),
+                _counts(each.running),
+            )
+            for each in found
+        ]
+        output.table(("worker", "state", "started", "version", "slots", "running"), rows)
+        if not rows:
+            typer.echo(f"No worker is running. `{program_of(loaded_app)} run` starts one.")
 
 
 def _counts(numbers: Mapping[str, int]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -16,20 +16,32 @@ class Access:
         act: Also allow changes, such as replay, purge, cancel, pause and run.
         payloads: Also show arguments, results, and all that can contain them: lock and limit names, headers, error
             messages and progress notes.
+        schemas: Allow only these schemas and databases, such as `["acme"]`. A main schema has the name of its database,
+            such as "default". Names that aren't configured are ignored. The default, None, allows all.
 
     Raises:
-        TypeError: `act` or `payloads` isn't True or False.
+        TypeError: `act` or `payloads` isn't True or False, or `schemas` isn't a collection of strings.
     """
 
     name: str
     act: bool = False
     payloads: bool = False
+    schemas: Collection[str] | None = None
 
     def __post_init__(self) -> None:
         # A method that wasn't called, a coroutine that wasn't awaited and the string "false" are all truthy.
         for right in ("act", "payloads"):
             if not isinstance(value := getattr(self, right), bool):
                 raise TypeError(f"Access: {right} has the type {value.__class__.__name__}; give True or False")
+        if self.schemas is not None:
+            object.__setattr__(self, "schemas", _names(self.schemas))
+
+
+def _names(schemas: Any) -> frozenset[str]:
+    names: list[object] = [None] if isinstance(schemas, str) or not hasattr(schemas, "__iter__") else list(schemas)
+    if len(strings := [name for name in names if isinstance(name, str)]) < len(names):
+        raise TypeError('Access: schemas must be a list of names, such as ["acme"], or None for all')
+    return frozenset(strings)
 
 
 Authorize: TypeAlias = Callable[[Any], Access | Awaitable[Access | None] | None]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
@@ -75,16 +74,10 @@ class Problem:
     queue: str | None = None
     table: str | None = None
     """The queue table, if `queue` names a subscription."""
+    limit: str | None = None
+    """The limit's declared name, without a value of `per`."""
     job: str | None = None
     job_id: int | None = None
-    """The id of a job to inspect for the cause."""
-
-
-def database_option(database: str | None) -> tuple[str, ...]:
-    """Return the `--database` option for a suggested command, or nothing for the default database."""
-    return () if database in (None, "default") else ("--database", database)
-
-
-def command_hint(database: str | None, *words: object, program: str = "rowlock") -> str:
-    """Return a command of `program` for this database, in backticks."""
-    return f"`{program} {shlex.join([*map(str, words), *database_option(database)])}`"
+    """The id of a job in `database` to inspect for the cause."""
+    schemas: tuple[str, ...] = ()
+    """If several schemas have this problem, their database names. `database` is then one of them."""

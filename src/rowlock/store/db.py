@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -85,6 +86,15 @@ class SqlContext:
     def has_tenants(self) -> bool:
         """Whether tenant schemas use this database's connections."""
         return bool(self._tenants)
+
+    @property
+    def database_option(self) -> tuple[str, ...]:
+        """The option that a suggested command needs for this database. With tenants, even the main schema has one."""
+        return ("--database", self.name) if self.has_tenants or self.name != "default" else ()
+
+    def command_hint(self, *words: object) -> str:
+        """Return a command for this database, in backticks."""
+        return f"`{self.program} {shlex.join([*map(str, words), *self.database_option])}`"
 
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""

@@ -22,6 +22,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from rowlock.admin.schemas.scope import listed
 from rowlock.errors import DeclarationError
 from rowlock.model.access import Access, Authorize
 from rowlock.model.durations import about
@@ -30,7 +31,7 @@ from rowlock.store.admin import forms
 from rowlock.web import words
 from rowlock.web.errors import check_request, report
 from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
-from rowlock.web.page import PageContext, Views
+from rowlock.web.page import NEEDS_SCHEMA, PageContext, Views, visible_databases
 from rowlock.web.pages import (
     actions,
     audit,
@@ -59,6 +60,8 @@ _HEADERS = {
     "Referrer-Policy": "same-origin",  # with no-referrer, browsers would send forms with `Origin: null`
     "Cross-Origin-Opener-Policy": "same-origin",
 }
+_OF_ONE_SCHEMA = {"/charts", "/batches", "/batches/{id:int}", "/schedules", "/schedule"}
+"""The pages that can't show several schemas at once."""
 Show = Callable[[PageContext], Response]
 
 
@@ -84,7 +87,7 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count)
+    named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count, listed)
     filters: dict[str, Any] = {function.__name__: function for function in (*named, frames_of, innermost_frame)}
     environment.filters.update(filters)
     environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
@@ -124,7 +127,7 @@ class _Dashboard:
             Route("/logout", self._logout, methods=["POST"]),
         ]
         for path, (show, do) in shown.items():
-            endpoint, methods = self._endpoint(show, do), ["GET"] if do is None else ["GET", "POST"]
+            endpoint, methods = self._endpoint(path, show, do), ["GET"] if do is None else ["GET", "POST"]
             routes += [Route(prefix + path, endpoint, methods=methods) for prefix in ("", "/in/{database}")]
         guard = self._authorize
         hidden = [Middleware(_UnderPath, path=guard.path)] if isinstance(guard, TokenGuard) else []
@@ -137,7 +140,15 @@ class _Dashboard:
         application.router.redirect_slashes = False
         return application
 
-    def _endpoint(self, show: Show, do: Show | None) -> Callable[[Request], Awaitable[Response]]:
+    def _endpoint(self, path: str, show: Show, do: Show | None) -> Callable[[Request], Awaitable[Response]]:
+        def page_of(request: Request, access: Access, form: dict[str, list[str]] | None = None) -> PageContext:
+            page = PageContext(self._views, request, access, form)
+            if "id" in page.path and "database" not in page.path and len(page.schemas) > 1:
+                raise HTTPException(400, NEEDS_SCHEMA)
+            if path in _OF_ONE_SCHEMA:
+                page.pin()
+            return page
+
         async def answer(request: Request) -> Response:
             guard = self._authorize
             if isinstance(guard, TokenGuard) and guard.accepts(request.query_params.get("token", "")):
@@ -145,15 +156,20 @@ class _Dashboard:
             access = await self._access(request)
             if access is None:
                 return self._refuse(request)
-            # Accept only the database's full name. A short schema name could bypass the URL checks in `authorize`.
-            if (name := request.path_params.get("database")) and name not in self._views.app.databases:
+            visible = visible_databases(self._views.app, access)
+            if access.schemas is not None and not visible:
+                raise HTTPException(403, f"{access.name} may not see any schema of this application.")
+            if (name := request.path_params.get("database")) and name not in visible:
                 raise HTTPException(404, f"There is no database {name!r}.")
             if request.method != "POST" or do is None:
-                return await run_in_threadpool(show, PageContext(self._views, request, access))
+                return await run_in_threadpool(show, page_of(request, access))
             form = await _form_of(request)
             if not access.act:
                 raise HTTPException(403, f"{access.name} may read the dashboard, but not change anything.")
-            return await run_in_threadpool(_once, do, PageContext(self._views, request, access, form))
+            try:
+                return await run_in_threadpool(_once, do, page_of(request, access, form))
+            finally:
+                self._views.status.expire()
 
         return answer
 

@@ -4,28 +4,53 @@ from __future__ import annotations
 
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable
+from collections.abc import Mapping
 from itertools import accumulate, pairwise
+from urllib.parse import quote, unquote
 
 from starlette.exceptions import HTTPException
 
 MAX_IDS = 250_000
 
 
-def pack(ids: Iterable[int]) -> str:
-    """Encode ids as the compressed differences between neighbours."""
-    gaps = " ".join(str(id - before) for before, id in pairwise([0, *sorted(ids)]))
-    return urlsafe_b64encode(zlib.compress(gaps.encode())).decode()
+def pack(ids: Mapping[str, list[int]]) -> str:
+    """Encode ids by database name. Each line has a name, and the differences between neighbouring ids."""
+    lines = (
+        " ".join([quote(name), *(str(id - before) for before, id in pairwise([0, *sorted(own)]))])
+        for name, own in ids.items()
+        if own
+    )
+    return urlsafe_b64encode(zlib.compress("\n".join(lines).encode())).decode()
 
 
-def unpack(packed: str) -> list[int]:
-    """Decode the ids, in ascending order. Raises HTTPException (400) if the list is corrupt."""
+def unpack(packed: str) -> dict[str, list[int]]:
+    """Decode the ids of each database, in ascending order. Raises HTTPException (400) if the list is corrupt."""
     damaged = HTTPException(400, "The form's list of jobs is damaged. Open the preview again.")
     reader = zlib.decompressobj()
     try:
-        gaps = reader.decompress(urlsafe_b64decode(packed), 20 * MAX_IDS).split()
+        lines = reader.decompress(urlsafe_b64decode(packed), 20 * MAX_IDS).splitlines()
     except (ValueError, zlib.error):
         raise damaged from None
-    if not reader.eof or len(gaps) > MAX_IDS or not all(gap.isdigit() and len(gap) < 20 for gap in gaps):
+    found = {name: gaps.split() for name, _, gaps in (line.partition(b" ") for line in lines)}
+    are_gaps = all(gaps and all(gap.isdigit() and len(gap) < 20 for gap in gaps) for gaps in found.values())
+    if not (reader.eof and are_gaps) or sum(map(len, found.values())) > MAX_IDS:
         raise damaged
-    return list(accumulate(map(int, gaps)))
+    return {unquote(name): list(accumulate(map(int, gaps))) for name, gaps in found.items()}
+
+
+def split(ids: Mapping[str, list[int]], count: int) -> tuple[dict[str, list[int]], dict[str, list[int]]]:
+    """Return the first `count` ids and the others, both by database name."""
+    first: dict[str, list[int]] = {}
+    rest: dict[str, list[int]] = {}
+    for name, own in ids.items():
+        if own[:count]:
+            first[name] = own[:count]
+        if own[count:]:
+            rest[name] = own[count:]
+        count = max(count - len(own), 0)
+    return first, rest
+
+
+def size(ids: Mapping[str, list[int]]) -> int:
+    """Return the number of ids in all databases."""
+    return sum(map(len, ids.values()))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cached_property
 from pathlib import PurePath
 from typing import Any
 from urllib.parse import quote, unquote, urlencode
 
 from jinja2 import Environment
+from sqlalchemy.engine import Connection
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -16,11 +18,13 @@ from rowlock.admin.audit import Audit
 from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues, table_queues
+from rowlock.admin.schemas.scope import Scope, all_schemas
 from rowlock.admin.workers import Workers
 from rowlock.databases import pick
 from rowlock.features.schedules.operations import Schedules
 from rowlock.model.access import Access
 from rowlock.model.settlement import State
+from rowlock.model.validation import shown
 from rowlock.store.admin.counts import total
 from rowlock.store.database import Database
 from rowlock.web.guards import TOKEN, is_https, main_database, token_of
@@ -28,13 +32,22 @@ from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView
 
 NOTICE_COOKIE = "rowlock_notice"
+NEEDS_SCHEMA = "Each schema has its own ids, so an id needs its schema. Choose the schema in the menu first."
 FAILED = (State.DEAD, State.BLOCKED)
 
 
-def _as_ids(strings: list[str]) -> list[int]:
-    if not all(id.isascii() and id.isdigit() and len(id) < 20 for id in strings):
+def _as_id(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
         raise HTTPException(400, "One of the ids isn't a number.")
-    return [int(id) for id in strings]
+    return int(text)
+
+
+def visible_databases(app: AppView, access: Access) -> dict[str, Database]:
+    """Return the databases and schemas that the user may see, by name."""
+    allowed = access.schemas
+    return {
+        name: db for name, db in app.databases.items() if allowed is None or name in allowed or db.tenant in allowed
+    }
 
 
 class Views:
@@ -64,14 +77,51 @@ class PageContext:
         """The prefix of the dashboard inside another application."""
         self.path: Mapping[str, Any] = request.path_params
         self.by = self.access.name
-        self._totals: dict[State, tuple[int, bool]] = {}
+        self._totals: dict[tuple[str, State], tuple[int, bool]] = {}
+        self.can_cover_all = True
+        """Whether this page also exists for all schemas at once."""
+        self._pinned: str | None = self.path.get("database")
 
-    # --- request values -----------------------------------------------------------------------------------
+    # --- the databases and schemas that the page covers -----------------------------------------------------
+
+    @cached_property
+    def visible(self) -> dict[str, Database]:
+        """The databases and schemas that the user may see, by name."""
+        return visible_databases(self.views.app, self.access)
+
+    @cached_property
+    def schemas(self) -> list[Database]:
+        """The schemas that the user may see. It is empty if the application has no tenants."""
+        return [db for db in all_schemas(self.views.app.databases) if db.name in self.visible]
+
+    @cached_property
+    def scope(self) -> Scope:
+        """The database that the URL names, or else all schemas that the user may see."""
+        return Scope((self._pinned is None and self.schemas) or [self.db])
 
     @property
     def database(self) -> str | None:
-        """The name of the database that the page is about."""
-        return self.path.get("database") or main_database(self.views.app)
+        """The name of the database that the page is about. If it covers several schemas, the first."""
+        if self._pinned is not None:
+            return self._pinned
+        if self.schemas:
+            return self.schemas[0].name
+        main = main_database(self.views.app)
+        return main if main in self.visible else min(self.visible, default=None)
+
+    def pin(self) -> None:
+        """Limit a page that can't show several schemas to one, and keep its links in that schema."""
+        self.can_cover_all = False
+        if self.schemas:
+            self._pinned = self.database
+
+    def checked_schema(self, name: str) -> str:
+        """Return a database name that a form has sent. Raises HTTPException unless the page covers it."""
+        if name not in self.scope.databases:
+            raise HTTPException(400, f"There is no schema {shown(name)} on this page.")
+        return name
+
+    # --- request values -----------------------------------------------------------------------------------
 
     def param(self, name: str) -> str | None:
         """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
@@ -79,24 +129,39 @@ class PageContext:
 
     def raw_param(self, name: str) -> str | None:
         """Return a parameter that names something, with its spaces. "mail " and "mail" are different queues."""
-        found = self._form.get(name) or self._request.query_params.getlist(name)
+        found = self.params(name)
         return (found[0] or None) if found else None
 
-    def selected_ids(self) -> list[int]:
-        """Return the ids of the jobs that the form selects individually, if any. Raises HTTPException."""
-        found = self._form.get("id") or self._request.query_params.getlist("id")
+    def params(self, name: str) -> list[str]:
+        """Return all values of a parameter."""
+        return self._form.get(name) or self._request.query_params.getlist(name)
+
+    def selected_ids(self) -> dict[str, list[int]]:
+        """Return the ids of the jobs that the form selects individually, by database name. Raises HTTPException.
+
+        On a page that covers several schemas, an id looks like "default.acme:7".
+        """
+        found: dict[str, list[int]] = {}
+        for schema, _, id in (each.rpartition(":") for each in self.params("id")):
+            if not schema and self.scope.has_several:
+                raise HTTPException(400, NEEDS_SCHEMA)
+            found.setdefault(self.checked_schema(schema or self.db.name), []).append(_as_id(id))
         if self.param("chosen") and not found:
             raise HTTPException(400, "Choose the jobs first.")
-        return _as_ids(found)
+        return found
 
     # --- addresses ----------------------------------------------------------------------------------------
 
     def url(self, path: str = "/", *, database: str | None = None, **query: object) -> str:
         """Return the URL of a page, by default for the same database."""
-        database = database or self.path.get("database")
+        database = database or self._pinned
         inside = "" if database is None else f"/in/{quote(database, safe='')}"
         given = {name: value for name, value in query.items() if value not in {None, ""}}
         return f"{self.base}{inside}{path}{'?' if given else ''}{urlencode(given, doseq=True)}"
+
+    def url_in(self, database: str, path: str = "/", **query: object) -> str:
+        """Return the URL of something that was read in one of the databases that the page covers."""
+        return self.url(path, database=database if self.schemas else None, **query)
 
     # --- responses ----------------------------------------------------------------------------------------
 
@@ -139,14 +204,15 @@ class PageContext:
         return str(self._request.url.path) + (f"?{self._request.url.query}" if self._request.url.query else "")
 
     @property
-    def databases(self) -> list[tuple[str, str]]:
-        """The names and URLs of the databases, if there are several."""
-        names = list(self.views.app.databases)
-        return [(name, self.url(database=name)) for name in names] if len(names) > 1 else []
+    def is_one_schema(self) -> bool:
+        """Whether the page shows only one of the application's schemas."""
+        return not self.scope.has_several and self.db in self.schemas
 
     @property
     def source(self) -> tuple[str, str]:
         """The schema or database name to display, and the database product, such as "PostgreSQL"."""
+        if self.scope.has_several:
+            return "All schemas", self.db.dialect.label
         return self.db.tenant or PurePath(self.db.url.database or "memory").stem, self.db.dialect.label
 
     @property
@@ -157,11 +223,16 @@ class PageContext:
     @property
     def failed(self) -> int:
         """The number of dead and blocked jobs and rows, for the menu. Views pass `badge` to avoid these queries."""
-        rows = sum(each.dead for each in self.db.run(table_queues, self.views.app, FAILED))
-        return rows + sum(count for count, _ in map(self.total, FAILED))
+        # The menu leads to all schemas, even from a page that can show only one.
+        scope = self.scope if self.can_cover_all or "database" in self.path else Scope(self.schemas or [self.db])
+        return sum(scope.read(self._failed).values())
 
-    def total(self, state: State) -> tuple[int, bool]:
+    def _failed(self, conn: Connection, db: Database) -> int:
+        rows = sum(each.dead for each in table_queues(conn, db, self.views.app, FAILED))
+        return rows + sum(self.total(conn, db, state)[0] for state in FAILED)
+
+    def total(self, conn: Connection, db: Database, state: State) -> tuple[int, bool]:
         """Return the number of jobs in a state, and whether it is estimated. A request counts each state once."""
-        if state not in self._totals:
-            self._totals[state] = self.db.run(total, state)
-        return self._totals[state]
+        if (db.name, state) not in self._totals:
+            self._totals[db.name, state] = total(conn, db, state)
+        return self._totals[db.name, state]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rowlock.admin.schemas.sums import SharedFailure
 from rowlock.model.access import Access
 from rowlock.store.admin.explain import HIDDEN, Explanation, Reason
-from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.failed_attempts import FailedAttempt
 
@@ -30,7 +30,7 @@ def visible_attempt(access: Access, attempt: FailedAttempt) -> FailedAttempt:
     return attempt if access.payloads else replace(attempt, error_text=attempt.error_text and HIDDEN)
 
 
-def visible_failure(access: Access, failure: Failure) -> Failure:
+def visible_failure(access: Access, failure: SharedFailure) -> SharedFailure:
     """Return the failure group as this reader may see it."""
     return replace(failure, latest=visible_record(access, failure.latest))
 

@@ -6,14 +6,14 @@ import math
 import threading
 from time import monotonic
 
-from rowlock.admin.status import status
-from rowlock.model.problems import MAX_WAIT, Problem
+from rowlock.admin.status import Status, status
+from rowlock.model.problems import MAX_WAIT
 from rowlock.worker.application import AppView
 
 REFRESH_S = 10
 MAX_AGE_S = 60
-WAIT_S = 1.0
-"""How long a request waits if there is no recent diagnosis."""
+WAIT_S = 0.7
+"""How long after its start a request waits if there is no recent diagnosis."""
 
 
 class StatusCache:
@@ -26,24 +26,33 @@ class StatusCache:
         self._app = app
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._problems: tuple[Problem, ...] = ()
-        self._refreshed_at = -math.inf
+        self._status: Status | None = None
+        self._started_at = self._refreshed_at = self._changed_at = -math.inf
 
-    def problems(self) -> tuple[Problem, ...] | None:
-        """Return the problems of all databases, or None if no diagnosis has finished recently."""
+    def get(self, spent_s: float = 0) -> Status | None:
+        """Return the status of all databases, or None if no diagnosis has finished recently.
+
+        `spent_s` is how long the request has taken so far.
+        """
         with self._lock:
-            if self._thread is None or (not self._thread.is_alive() and self._age_s > REFRESH_S):
+            is_stale = self._age_s > MAX_AGE_S or self._started_at < self._changed_at
+            if self._thread is None or (not self._thread.is_alive() and (is_stale or self._age_s > REFRESH_S)):
                 self._thread = threading.Thread(target=self._refresh, name="rowlock-status", daemon=True)
                 self._thread.start()
             thread = self._thread
-        if self._age_s > MAX_AGE_S:
-            thread.join(WAIT_S)
-        return None if self._age_s > MAX_AGE_S else self._problems
+        if is_stale:
+            thread.join(max(WAIT_S - spent_s, 0))
+        return None if self._age_s > MAX_AGE_S else self._status
+
+    def expire(self) -> None:
+        """Make the next request start a new diagnosis, because an operator has changed something."""
+        self._changed_at = monotonic()
 
     @property
     def _age_s(self) -> float:
         return monotonic() - self._refreshed_at
 
     def _refresh(self) -> None:
-        self._problems = status(self._app, None, MAX_WAIT).problems
-        self._refreshed_at = monotonic()
+        started = monotonic()
+        self._status = status(self._app, None, MAX_WAIT)
+        self._started_at, self._refreshed_at = started, monotonic()

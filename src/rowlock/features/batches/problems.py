@@ -10,7 +10,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.batches.sql import NOT_ENDED
-from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.counts import table_of
@@ -53,6 +53,6 @@ SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w
 def _problem(db: SqlContext, batches: Sequence[Any], why: str, advice: str) -> Problem:
     first, callback = batches[0].id, as_str(batches[0].job)
     others = f" and {counted(len(batches) - 1, 'other')} stay" if len(batches) > 1 else " stays"
-    command = ("batches", "show", str(first), *database_option(db.name))
+    command = ("batches", "show", str(first), *db.database_option)
     summary = f"Batch {first} (then {callback}){others} open {why}"
     return Problem(ProblemKind.STUCK_BATCH, summary, advice, command, count=len(batches), job=callback)

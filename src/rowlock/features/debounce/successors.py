@@ -12,7 +12,7 @@ from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
 from rowlock.features.debounce.merge import applied_to, last_call
 from rowlock.model.durations import about
-from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.records import listed, phase_of
@@ -68,7 +68,7 @@ SELECT d.job_id, d.created_at
         ProblemKind.HELD_SUCCESSOR,
         f"{summary}, behind job {job.id} ({job.job}), which is {phase_of(job, now)}",
         "The call becomes a job when that job has ended. Run that job now, or cancel it.",
-        ("jobs", "explain", str(job.id), *database_option(db.name)),
+        ("jobs", "explain", str(job.id), *db.database_option),
         count=len(late),
         job=job.job,
         job_id=job.id,

@@ -29,7 +29,7 @@ from rowlock.features.schedules.resolver import (
 from rowlock.features.schedules.schedule import decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.durations import about
-from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind, database_option
+from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted, did_you_mean
 from rowlock.store import payload_schemas
@@ -288,5 +288,5 @@ def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:
 
 def _problem(db: Database, kind: ProblemKind, example: ScheduleRow, count: int, summary: str, advice: str) -> Problem:
     subject = f"Schedule {example.name!r}" + (f" and {counted(count - 1, 'other')}" if count > 1 else "")
-    command = ("schedules", "show", example.name, *database_option(db.name))
+    command = ("schedules", "show", example.name, *db.database_option)
     return Problem(kind, f"{subject} {summary}", advice, command, count=count, job=example.job)

@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 from rowlock.features.steps.rows import CHILDREN_ENDED, StepKind, StepStatus
 from rowlock.features.steps.waking import waiting_parents
 from rowlock.model.durations import about
-from rowlock.model.problems import Problem, ProblemKind, database_option
+from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store import schema
@@ -192,7 +192,7 @@ def _problem(db: SqlContext, parents: list[Any], what: str, advice: str, command
         ProblemKind.STUCK_WAIT,
         f"{counted(len(parents), 'job')} {'waits' if len(parents) == 1 else 'wait'} {what}: job {first} ({job})",
         advice,
-        ("jobs", command[0], str(command[1]), *database_option(db.name)),
+        ("jobs", command[0], str(command[1]), *db.database_option),
         count=len(parents),
         job=job,
         job_id=first,

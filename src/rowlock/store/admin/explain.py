@@ -14,7 +14,6 @@ from sqlalchemy.engine import Connection
 from rowlock.model.durations import about
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.payload.signature_changes import signature_changes
-from rowlock.model.problems import command_hint
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
@@ -161,7 +160,7 @@ def _pending(
     if since is not None:
         summary = f"it is due, and its queue {record.queue!r} has been paused since {_time(since)}"
         facts = {"due_since": record.run_at, "queue": record.queue, "paused_at": since}
-        resume = command_hint(db.name, "queues", "resume", record.queue, program=db.program)
+        resume = db.command_hint("queues", "resume", record.queue)
         return _Answer(Reason.PAUSED, [summary], facts, f"; {resume}")
     facts = {"due_since": record.run_at, "known_here": here, "announced_at": announced}
     if unknown:
@@ -286,12 +285,12 @@ def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answe
             return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
             summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_error_clause(db, record)}"
-            hint = f"; {command_hint(db.name, 'jobs', 'replay', record.id, program=db.program)}, or purge it"
+            hint = f"; {db.command_hint('jobs', 'replay', record.id)}, or purge it"
             return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
             remedies, advice = _remedy(record, versions)
             summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
-            replay = command_hint(db.name, "jobs", "replay", "--runnable", record.id, program=db.program)
+            replay = db.command_hint("jobs", "replay", "--runnable", record.id)
             hint = f": {replay}" if "replay_runnable" in remedies else ""
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 

@@ -9,7 +9,6 @@ from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.problems import command_hint
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
@@ -39,7 +38,7 @@ class RunNow(Change):
     @override
     def why_not(self, row: Any) -> str | None:
         if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
-            explain = command_hint(self.db.name, "jobs", "explain", row.id, program=self.db.program)
+            explain = self.db.command_hint("jobs", "explain", row.id)
             return f"it is due already; {explain} says what it waits for"
         return super().why_not(row)
 

@@ -17,7 +17,6 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.model.durations import MAX_DELAY, about, whole_ms
-from rowlock.model.problems import command_hint
 from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
@@ -141,7 +140,7 @@ class Capacity:
         if numbers is _UNKNOWN:
             return "no worker has started yet that declares it"
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
-            reset = command_hint(self._db.name, "limits", "reset", limit.partition(":")[0], program=self._db.program)
+            reset = self._db.command_hint("limits", "reset", limit.partition(":")[0])
             return f"it is set to 0, so none can start until {reset}"
         if numbers.concurrency is not None and running >= numbers.concurrency:
             return f"{numbers.concurrency} can run at once, and {running} are"

@@ -10,13 +10,15 @@ from typing import Any
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.admin.filters import checked_filter
+from rowlock.admin.filters import JobFilter, checked_filter
+from rowlock.admin.schemas.sums import sum_results
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import matching
-from rowlock.web.id_list import MAX_IDS, pack, unpack
+from rowlock.web.id_list import MAX_IDS, pack, size, split, unpack
 from rowlock.web.page import PageContext
+from rowlock.web.pages.confirmation import left_out
 from rowlock.web.pages.parameters import job_filter, whole_number
 from rowlock.web.words import job_count
 
@@ -59,53 +61,81 @@ def preview(page: PageContext) -> Response:
     """Show how many jobs an action would change, and ask for confirmation."""
     if not page.access.act:
         raise HTTPException(403, f"{page.access.name} may read the dashboard, but not change anything.")
-    action, ids, filter = _action(page), page.selected_ids(), job_filter(page)
+    action, chosen, filter = _action(page), page.selected_ids(), job_filter(page)
     max_jobs = MAX_IDS if action == "purge" else MAX_CHANGED
-    wanted, conflicts = checked_filter(**filter), 0
-    found = ids or None
-    # For these two actions, the state alone doesn't say whether a job can be changed.
-    is_selective = action == "replay_runnable" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
-    if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
-        found = page.db.run(matching, wanted, wanted.state, max_jobs + 1)
-    if ids or found is None or len(found) <= MAX_DRY_RUN:
-        method = _method(page, action)
-        dry: BulkResult = method(ids=found, dry_run=True, limit=max_jobs + 1, database=page.database, **filter)
-        found, conflicts = list(dry.ids), dry.conflicts
+    found: dict[str, list[int]] = {}
+
+    def add(name: str) -> int:
+        if (limit := max_jobs + 1 - size(found)) <= 0:
+            return 0
+        found[name], conflicts = _changeable(page, name, action, chosen.get(name), filter, limit)
+        return conflicts
+
+    conflicts = sum(page.scope.each(add, chosen or None).values())
+    previewed, _ = split(found, max_jobs)
     return page.render(
         "change.html",
         action=action,
-        ids=ids,
-        previewed=pack(found[:max_jobs]),
+        ids=[(name, id) for name, ids in chosen.items() for id in ids],
+        previewed=pack(previewed),
+        schemas={name: len(ids) for name, ids in previewed.items()},
         filter=filter,
-        count=len(found),
+        count=size(found),
         conflicts=conflicts,
         max_jobs=max_jobs,
     )
 
 
-def _change_previewed(page: PageContext, action: str, previewed: list[int]) -> Response:
+def _changeable(
+    page: PageContext, database: str, action: str, ids: list[int] | None, filter: JobFilter, limit: int
+) -> tuple[list[int], int]:
+    """Return the oldest `limit` jobs that an action would change in one database, and the number of conflicts."""
+    wanted = checked_filter(**filter)
+    # For these two actions, the state alone doesn't say whether a job can be changed.
+    is_selective = action == "replay_runnable" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
+    if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
+        ids = page.scope.databases[database].run(matching, wanted, wanted.state, limit)
+        if not ids or len(ids) > MAX_DRY_RUN:
+            return ids, 0
+    dry: BulkResult = _method(page, action)(ids=ids, dry_run=True, limit=limit, database=database, **filter)
+    return list(dry.ids), dry.conflicts
+
+
+def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[int]]) -> Response:
     """Apply the action to the next chunk of previewed jobs. If more remain, show a progress form that continues."""
-    filter, ids, rest = job_filter(page), previewed[:MAX_CHANGED], previewed[MAX_CHANGED:]
-    done: BulkResult = _method(page, action)(ids=ids, by=page.by, database=page.database, **filter)
+    filter, method = job_filter(page), _method(page, action)
+    ids, rest = split({page.checked_schema(name): own for name, own in previewed.items()}, MAX_CHANGED)
+    results: dict[str, BulkResult] = page.scope.each(
+        lambda name: method(ids=ids[name], by=page.by, database=name, **filter), ids
+    )
+    done, tried = sum_results(results), size({name: ids[name] for name in results})
     changed = (whole_number(page.param("changed")) or 0) + done.count
-    skipped = (whole_number(page.param("skipped")) or 0) + len(ids) - done.count - done.conflicts
+    skipped = (whole_number(page.param("skipped")) or 0) + tried - done.count - done.conflicts
+    # Try the schemas that have failed again with the last chunk, whose answer names them.
+    failed = {name: previewed[name] for name in page.scope.failed}
+    rest = {name: own for name, own in rest.items() if name not in failed}
     if rest:
         return page.render(
             "change_progress.html",
             action=action,
             done=DONE[action],
             filter=filter,
-            previewed=pack(rest),
+            previewed=pack(rest | failed),
             changed=changed,
             skipped=skipped,
-            total=changed + skipped + len(rest),
+            total=changed + skipped + size(rest | failed),
         )
     message = _describe(action, replace(done, count=changed))
     if skipped:
         message += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
-    if len(ids) == done.count == 1 and action != "purge":
-        return page.redirect(f"/jobs/{(done.new_ids or ids)[0]}", message)
-    return page.redirect("/jobs", message, **filter)
+    if size(ids) == done.count == 1 and action != "purge":
+        [(name, own)] = ids.items()
+        return _to_job(page, name, (done.new_ids or own)[0], message)
+    return page.redirect("/jobs", message + left_out(page), **filter)
+
+
+def _to_job(page: PageContext, database: str, id: int, message: str) -> Response:
+    return page.redirect(f"/jobs/{id}", message, database=database if page.schemas else None)
 
 
 def change(page: PageContext) -> Response:
@@ -113,17 +143,18 @@ def change(page: PageContext) -> Response:
     action, ids = _action(page), page.selected_ids()
     if previewed := page.param("previewed"):
         return _change_previewed(page, action, unpack(previewed))
-    if len(ids) != 1:
+    if size(ids) != 1:
         raise HTTPException(400, "Choose one job, or open the preview first.")
+    [(database, [id])] = ids.items()
     try:
-        done = _method(page, action)(ids[0], by=page.by, database=page.database)
+        done = _method(page, action)(id, by=page.by, database=database)
     except KeyTaken:
         message = _describe(action, BulkResult(0, 1))
     except (InvalidState, NotFound) as error:
         message = f"{_describe(action, BulkResult(0, 0))} {error}."
     else:
         message = _describe(action, done if isinstance(done, BulkResult) else BulkResult(1, 0))
-    return page.redirect("/jobs" if action == "purge" else f"/jobs/{ids[0]}", message)
+    return page.redirect("/jobs", message) if action == "purge" else _to_job(page, database, id, message)
 
 
 def _method(page: PageContext, action: str) -> Callable[..., Any]:

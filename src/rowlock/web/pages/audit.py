@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from rowlock.admin.schemas.paging import audit_page
 from rowlock.web.page import PageContext
-from rowlock.web.pages.parameters import whole_number
 
 
 def audit(page: PageContext) -> Response:
     """List what operators did."""
-    by, after = page.raw_param("by"), whole_number(page.param("after"))
-    return page.render("audit.html", found=page.views.audit.list(by=by, after=after, database=page.database), by=by)
+    by = page.raw_param("by")
+    found = audit_page(page.views.audit, page.scope, by=by, after=page.param("after"))
+    entries = found.items
+    if page.is_one_schema or page.access.schemas is not None:  # a telemetry database has the entries of all
+        entries = [(name, each) for name, each in entries if name in page.scope.databases]
+    return page.render("audit.html", entries=entries, next=found.next, by=by)

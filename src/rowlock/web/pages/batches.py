@@ -25,4 +25,4 @@ def batch(page: PageContext) -> Response:
     """Show one batch, with its counts and its newest members."""
     found = page.db.run(in_snapshot(batch_store.get), int(page.path["id"]))
     members = page.views.jobs.list(batch=found.id, limit=PAGE, database=page.database)
-    return page.render("batch.html", batch=found, rows=job_rows(page, members.items))
+    return page.render("batch.html", batch=found, rows=job_rows(page, [(page.db.name, each) for each in members.items]))

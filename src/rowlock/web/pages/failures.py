@@ -5,17 +5,20 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from rowlock.admin.queues import table_queues
+from rowlock.admin.schemas.sums import sum_failures
 from rowlock.model.settlement import State
+from rowlock.store.admin import failures as failure_store
+from rowlock.store.db import in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_failure
 
 
 def failures(page: PageContext) -> Response:
     """Show retrying, dead and blocked jobs, grouped by job and error, and the failed rows of queue tables."""
-    found = page.views.jobs.failures(retrying=True, database=page.database)
+    found = sum_failures(page.scope.read(in_snapshot(failure_store.failures), retrying=True))
     groups = [visible_failure(page.access, each) for each in found]
     ended = [each for each in groups if each.state is not State.PENDING]
-    tables = page.db.run(table_queues, page.views.app, tuple(State))
+    tables = [each for found in page.scope.read(table_queues, page.views.app, tuple(State)).values() for each in found]
     return page.render(
         "failures.html",
         retrying=[each for each in groups if each.state is State.PENDING],

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import NamedTuple
 
+from sqlalchemy.engine import Connection
 from starlette.responses import Response
 
-from rowlock.admin.filters import checked_after, checked_filter
+from rowlock.admin.filters import checked_filter
+from rowlock.admin.schemas.paging import Cursor, time_shares
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import records
-from rowlock.store.admin.records import Filter, JobRecord
+from rowlock.store.admin.counts import counts
+from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
-from rowlock.store.db import database_now
+from rowlock.store.database import Database
+from rowlock.store.db import database_now, in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
-from rowlock.web.pages.parameters import PAGE, job_filter, whole_number
+from rowlock.web.pages.parameters import PAGE, job_filter
 from rowlock.web.redaction import visible_record
 from rowlock.web.words import number, short_arguments
 
@@ -34,37 +39,60 @@ class JobRow(NamedTuple):
     record: JobRecord
     state: State | Phase
     arguments: str
+    database: str
 
 
-def job_rows(page: PageContext, found: Sequence[JobRecord]) -> list[JobRow]:
-    """Return the rows that `job_table.html` shows."""
-    now = page.db.run(database_now)
-    payloads = page.db.run(records.payload_prefixes, [each.id for each in found]) if page.access.payloads else {}
-    return [
-        JobRow(
-            visible_record(page.access, each), records.phase_of(each, now), short_arguments(payloads.get(each.id, b""))
-        )
-        for each in found
-    ]
+class _Tab(NamedTuple):
+    """The number of jobs behind a tab."""
+
+    jobs: int
+    estimated: bool = False
+    complete: bool = True
+
+
+def job_rows(page: PageContext, found: Sequence[tuple[str, JobRecord]]) -> list[JobRow]:
+    """Return the rows that `job_table.html` shows, for jobs with their database names."""
+
+    def rows_in(name: str) -> dict[int, JobRow]:
+        db, own = page.scope.databases[name], [each for database, each in found if database == name]
+        now = db.run(database_now)
+        payloads = db.run(records.payload_prefixes, [each.id for each in own]) if page.access.payloads else {}
+        return {
+            each.id: JobRow(
+                visible_record(page.access, each),
+                records.phase_of(each, now),
+                short_arguments(payloads.get(each.id, b"")),
+                name,
+            )
+            for each in own
+        }
+
+    rows = page.scope.each(rows_in, {name for name, _ in found})
+    return [rows[name][each.id] for name, each in found if name in rows]
 
 
 def jobs(page: PageContext) -> Response:
     """List jobs. The filters are in the URL, so that a link shows the same to others."""
-    filter, after = job_filter(page), checked_after(whole_number(page.param("after")))
+    filter, scope = job_filter(page), page.scope
+    cursor = Cursor(scope, page.param("after"))
     wanted = checked_filter(**filter)
     live = not (wanted.search or page.param("deep"))
     timeout_s = FILTER_S if live else SEARCH_S
-    found = page.db.run(scan, wanted, limit=PAGE, after=after, timeout_s=timeout_s)
-    rows = job_rows(page, found.items)
+    share = time_shares(scope, timeout_s)
+    pages = scope.read(
+        lambda conn, db: scan(conn, db, wanted, limit=PAGE, after=cursor.after[db.name], timeout_s=share())
+    )
+    found = cursor.merge(pages, PAGE, attrgetter("created_at"))
     # Also look the search term up as a job id, because the scan may stop before it reaches that job.
     id = id_of(filter.get("search") or "")
+    with_id = {} if id is None else scope.read(records.listed, [id])
     return page.render(
         "jobs.html",
-        rows=rows,
+        rows=job_rows(page, found.items),
         next=found.next,
-        searched_to=found.searched_to,
-        with_id=[] if id is None else job_rows(page, page.db.run(records.listed, [id])),
-        counts=_tab_counts(page, wanted, rows, timeout_s / 2, all_listed=after is None and found.next is None),
+        searched_to=max((each.searched_to for each in pages.values() if each.searched_to), default=None),
+        with_id=job_rows(page, [(name, each) for name, listed in with_id.items() for each in listed]),
+        counts=_tab_counts(page, wanted, pages, cursor, timeout_s / 2),
         filter={name: value for name, value in filter.items() if name != "search_payloads"},
         live=live,
         actions=actions_for(wanted.state, is_due=wanted.phase is Phase.DUE),
@@ -73,31 +101,53 @@ def jobs(page: PageContext) -> Response:
 
 
 def _tab_counts(
-    page: PageContext, wanted: Filter, rows: list[JobRow], timeout_s: float, *, all_listed: bool
+    page: PageContext, wanted: Filter, pages: Mapping[str, Page], cursor: Cursor, timeout_s: float
 ) -> dict[str, str]:
     """Return the number of matches for each tab that can have any. A lower bound ends with "+"."""
-    if replace(wanted, state=None, phase=None, queue=None) == Filter():
-        return _queue_counts(page, wanted.queue)
-    listed = Counter[str](row.state for row in rows)
+    share = time_shares(page.scope, timeout_s)
+
+    def read(conn: Connection, db: Database) -> dict[str, _Tab]:
+        if replace(wanted, state=None, phase=None, queue=None) == Filter():
+            return _queue_counts(conn, db, page, wanted.queue)
+        found, is_first = pages[db.name], cursor.after[db.name] is None
+        return _matches(conn, db, wanted, found, share(), all_listed=is_first and found.next is None)
+
+    sums: dict[str, _Tab] = {}
+    for tabs in page.scope.read(read).values():
+        for state, tab in tabs.items():
+            jobs, estimated, complete = sums.get(state, _Tab(0))
+            sums[state] = _Tab(jobs + tab.jobs, estimated or tab.estimated, complete and tab.complete)
+    return {
+        state: number(jobs, estimated) + ("" if complete else "+")
+        for state, (jobs, estimated, complete) in sums.items()
+        if jobs or not complete
+    }
+
+
+def _matches(
+    conn: Connection, db: Database, wanted: Filter, found: Page, timeout_s: float, *, all_listed: bool
+) -> dict[str, _Tab]:
+    """Return the tabs' counts for a filter that no index supports."""
+    listed = Counter[str]()
+    if found.items:
+        now = database_now(conn, db)
+        listed.update(records.phase_of(each, now) for each in found.items)
     if all_listed and wanted.state is None:
-        return {state: number(count) for state, count in listed.items()}
-    counts: dict[str, str] = {}
-    for state, matches in page.db.run(count_matches, wanted, timeout_s).items():
-        count = max(matches.jobs, listed[state])
-        if not matches.complete and not (all_listed and state == (wanted.phase or wanted.state)):
-            counts[state] = f"{number(count)}+"
-        elif count:
-            counts[state] = number(count)
-    return counts
+        return {state: _Tab(count) for state, count in listed.items()}
+    return {
+        state: _Tab(
+            max(matches.jobs, listed[state]),
+            complete=matches.complete or (all_listed and state == (wanted.phase or wanted.state)),
+        )
+        for state, matches in count_matches(conn, db, wanted, timeout_s).items()
+    }
 
 
-def _queue_counts(page: PageContext, queue: str | None) -> dict[str, str]:
+def _queue_counts(conn: Connection, db: Database, page: PageContext, queue: str | None) -> dict[str, _Tab]:
     """Return the tabs' counts for one queue, or for all."""
     by_queue = tuple(State) if queue else (State.PENDING,)
-    counts = [
-        each for each in page.views.jobs.counts(states=by_queue, database=page.database) if queue in {None, each.queue}
-    ]
-    totals: dict[str, tuple[int, bool]] = {state: page.total(state) for state in State if state not in by_queue}
-    totals |= {each.state: (each.count, each.estimated) for each in counts if each.state is not State.PENDING}
-    totals |= {phase: (sum(getattr(each, phase) for each in counts), False) for phase in Phase}
-    return {state: number(count, estimated) for state, (count, estimated) in totals.items() if count}
+    found = [each for each in in_snapshot(counts)(conn, db, by_queue) if queue in {None, each.queue}]
+    tabs: dict[str, _Tab] = {state: _Tab(*page.total(conn, db, state)) for state in State if state not in by_queue}
+    tabs |= {each.state: _Tab(each.count, each.estimated) for each in found if each.state is not State.PENDING}
+    tabs |= {phase: _Tab(sum(getattr(each, phase) for each in found)) for phase in Phase}
+    return tabs

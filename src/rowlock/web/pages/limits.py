@@ -2,24 +2,40 @@
 
 from __future__ import annotations
 
+from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from rowlock.admin.schemas.sums import sum_limits
 from rowlock.web.page import PageContext
+from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
 from rowlock.web.pages.parameters import whole_number
 
 
 def limits(page: PageContext) -> Response:
     """List the limits."""
     per = {name: limit.per.text for name, limit in page.views.app.declared_limits.items() if limit.per}
-    return page.render("limits.html", limits=page.views.limits.list(database=page.database), per=per)
+    found = sum_limits(page.scope.each(lambda name: page.views.limits.list(database=name)))
+    return page.render("limits.html", limits=found, per=per)
 
 
 def change_limit(page: PageContext) -> Response:
     """Override a limit, or reset it to its declared values."""
     name, api = page.raw_param("name") or "", page.views.limits
-    if page.param("action") == "reset":
-        api.reset(name, by=page.by, database=page.database)
-        return page.redirect("/limits", f"Limit {name} is as the program declares it.")
-    concurrency, rate = whole_number(page.param("concurrency")), whole_number(page.param("rate"))
-    api.set(name, concurrency=concurrency, rate=rate, by=page.by, database=page.database)
-    return page.redirect("/limits", f"Limit {name} is changed.")
+    is_reset = page.param("action") == "reset"
+    values = {} if is_reset else {what: whole_number(page.param(what)) for what in ("concurrency", "rate")}
+    if (schemas := confirmed_schemas(page)) is None:
+        numbers = " and ".join(f"{what} {number:,}" for what, number in values.items() if number is not None)
+        if not (is_reset or numbers):
+            raise HTTPException(400, "Enter a number first.")
+        question, verb = (f"Reset limit {name}", "Reset") if is_reset else (f"Set limit {name} to {numbers}", "Change")
+        return ask(page, "/limits", question, verb, "name", "action", *values)
+
+    def change(schema: str) -> None:
+        if is_reset:
+            api.reset(name, by=page.by, database=schema)
+        else:
+            api.set(name, concurrency=values["concurrency"], rate=values["rate"], by=page.by, database=schema)
+
+    done = where(page, page.scope.each_that_has(change, schemas))
+    message = "is as the program declares it" if is_reset else "is changed"
+    return page.redirect("/limits", f"Limit {name} {message}{done}.{left_out(page)}")

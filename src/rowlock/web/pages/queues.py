@@ -4,23 +4,37 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from rowlock.admin.filters import checked_queue
+from rowlock.admin.schemas.sums import sum_queues, sum_workers
 from rowlock.model.settlement import State
-from rowlock.store.workers import live_slots
+from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext
+from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
 
 
 def queues(page: PageContext) -> Response:
     """List the queues."""
-    found = page.views.queues.list(states=(State.PENDING, State.RUNNING, *FAILED), database=page.database)
-    failed = sum(count.count for each in found for count in each.counts if count.state in FAILED)
-    slots = live_slots(page.views.workers.list(database=page.database))
-    return page.render("queues.html", queues=found, slots=slots, badge=failed)
+    states = (State.PENDING, State.RUNNING, *FAILED)
+    found = sum_queues(page.scope.each(lambda name: page.views.queues.list(states=states, database=name)))
+    failed = sum(count.count for each, _ in found for count in each.counts if count.state in FAILED)
+    return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), badge=failed)
+
+
+def live_workers(page: PageContext) -> list[WorkerInfo]:
+    """Return the live workers. Each of them serves its main schema, so one schema of each database is enough."""
+    readable = [db for name, db in page.scope.databases.items() if name not in page.scope.failed]
+    first = {db.declared_name: db.name for db in reversed(readable)}
+    found = page.scope.each(lambda name: page.views.workers.list(database=name), first.values())
+    return [each for each in sum_workers(found) if each.is_alive]
 
 
 def change_queue(page: PageContext) -> Response:
     """Pause or resume a queue."""
-    name, pausing = page.raw_param("name") or "", page.param("action") == "pause"
+    name, pausing = checked_queue(page.raw_param("name") or ""), page.param("action") == "pause"
+    if (schemas := confirmed_schemas(page)) is None:
+        verb = "Pause" if pausing else "Resume"
+        return ask(page, "/queues", f"{verb} queue {name}", verb, "name", "action")
     change = page.views.queues.pause if pausing else page.views.queues.resume
-    change(name, by=page.by, database=page.database)
-    message = "is paused. Running jobs will finish" if pausing else "goes on"
-    return page.redirect("/queues", f"Queue {name} {message}.")
+    done = where(page, page.scope.each(lambda schema: change(name, by=page.by, database=schema), schemas))
+    message = f"is paused{done}. Running jobs will finish" if pausing else f"goes on{done}"
+    return page.redirect("/queues", f"Queue {name} {message}.{left_out(page)}")

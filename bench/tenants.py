@@ -1,0 +1,62 @@
+"""How long the dashboard's pages take when they cover many tenant schemas."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from contextlib import closing
+
+from sqlalchemy import Connection
+from starlette.testclient import TestClient
+
+from bench.places import Place
+from rowlock import Access, App
+from rowlock.store import history, workers
+from rowlock.store.database import Database
+
+PATHS = ("/", "/failures", "/queues", "/jobs?search=order+7")
+JOBS = 30
+"""The jobs of each schema. A third have succeeded, and a third are scheduled."""
+
+
+def _fill(conn: Connection, db: Database, *, has_outage: bool) -> None:
+    ended = "UPDATE rowlock_job SET attempt = 1, finished_at = created_at, state ="
+    conn.exec_driver_sql(f"{ended} 'succeeded' WHERE id <= {JOBS // 3}")
+    if has_outage:
+        error = "error_category = 'failed', error_class = 'partner.Timeout'"
+        conn.exec_driver_sql(f"{ended} 'dead', {error} WHERE id > {JOBS // 3 * 2}")
+    workers.write_alive(conn, db, "bench", "1", {"default": 4})
+    history.add(conn, db, {("default", "shop.charge"): history.Counters(succeeded=JOBS // 3)})
+
+
+def measure(here: Place, schemas: int, times: int = 5) -> dict[str, float]:
+    """Return the milliseconds of each page, as a median, with an outage in every second schema.
+
+    "first" is the first overview of a new dashboard, and "status" is the full diagnosis.
+    """
+    names = [f"tenant_{n}" for n in range(schemas)]
+    with closing(App(here.url, settings={"database": {"default": {"schemas": names}}})) as app:
+
+        @app.job(name="shop.charge", max_attempts=1, timeout=30)
+        def charge(order: int) -> None: ...
+
+        app.migrate()
+        for n, name in enumerate(names):
+            charge.using(schema=name, delay="1h").enqueue_many(range(JOBS))
+            app.databases[f"default.{name}"].run(_fill, has_outage=n % 2 == 0)
+        app.close()  # a dashboard starts with new connections
+        client = TestClient(app.dashboard(authorize=lambda _: Access("bench", act=True, payloads=True)))
+
+        def milliseconds(path: str) -> float:
+            started = time.perf_counter()
+            page = client.get(path).raise_for_status().text
+            assert path != "/" or f"are dead in {len(names[::2])} schemas" in page
+            return (time.perf_counter() - started) * 1e3
+
+        found = {"first": milliseconds("/")}
+        while "still running" in client.get("/").text:
+            time.sleep(0.5)
+        found |= {path: statistics.median(milliseconds(path) for _ in range(times)) for path in PATHS}
+        started = time.perf_counter()
+        app.status()
+        return found | {"status": (time.perf_counter() - started) * 1e3}

@@ -1,0 +1,1 @@
+"""Read and change several tenant schemas at once, for commands and the dashboard."""

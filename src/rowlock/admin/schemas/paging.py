@@ -1,0 +1,99 @@
+"""One list, newest first, of the jobs or audit entries of several schemas.
+
+Each schema has its own ids, so the cursor has a position for each. With one database, it is simply an id.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from itertools import islice
+from operator import attrgetter
+from time import monotonic
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from rowlock.admin.audit import Audit
+from rowlock.admin.schemas.scope import Scope
+from rowlock.errors import ArgumentError
+from rowlock.model.validation import shown
+from rowlock.store.admin.audit import AuditEntry
+from rowlock.store.admin.records import MAX_ID, JobRecord
+
+T = TypeVar("T", JobRecord, AuditEntry)
+T_co = TypeVar("T_co", covariant=True)
+_END = 0
+
+
+class _Page(Protocol[T_co]):
+    @property
+    def items(self) -> Sequence[T_co]: ...
+    @property
+    def next(self) -> int | None: ...
+
+
+class MergedPage(NamedTuple, Generic[T]):
+    """The items with their database names, and the cursor of the next page, or None on the last one."""
+
+    items: list[tuple[str, T]]
+    next: int | str | None
+
+
+class Cursor:
+    """The position of a list in each schema. Raises ArgumentError if `after` isn't a cursor of this scope."""
+
+    def __init__(self, scope: Scope, after: str | None) -> None:
+        self._has_several = scope.has_several
+        self._checksum = f"{zlib.crc32(' '.join(scope.databases).encode()):x}"
+        self.after: dict[str, int | None] = dict.fromkeys(scope.databases)
+        """The `after` of each schema's next page."""
+        if after is None:
+            return
+        checksum, *ids = after.split(".") if scope.has_several else (self._checksum, after)
+        are_ids = all(re.fullmatch("[0-9]{0,19}", id) and int(id or 0) <= MAX_ID for id in ids)
+        if checksum != self._checksum or len(ids) != len(self.after) or not are_ids:
+            fault = "isn't a position in this list" if scope.has_several else "isn't a whole number, or is too large"
+            raise ArgumentError(f"after is {shown(after)}, which {fault}; start at the first page")
+        self.after = {name: int(id) if id else None for name, id in zip(self.after, ids, strict=True)}
+
+    def merge(self, pages: Mapping[str, _Page[T]], limit: int, time: Callable[[T], datetime]) -> MergedPage[T]:
+        """Return the newest `limit` items of the pages that were read at this position."""
+        lists = ([(name, item) for item in page.items] for name, page in pages.items())
+        items = list(islice(heapq.merge(*lists, key=lambda pair: time(pair[1]), reverse=True), limit))
+        last = {name: item.id for name, item in items}
+        after = self.after | last
+        for name, page in pages.items():
+            if not page.items or page.items[-1].id == last.get(name):
+                after[name] = page.next or _END
+        if all(after[name] == _END for name in pages):
+            return MergedPage(items, None)
+        if not self._has_several:
+            return MergedPage(items, next(iter(after.values())))
+        return MergedPage(items, ".".join([self._checksum, *("" if id is None else str(id) for id in after.values())]))
+
+
+def audit_page(
+    audit: Audit, scope: Scope, *, by: str | None, after: str | None, action: str | None = None, limit: int = 50
+) -> MergedPage[AuditEntry]:
+    """Return a page of the schemas' audit logs. A telemetry database is read once, and has the entries of all."""
+    cursor, homes = Cursor(scope, after), {name: (db.telemetry or db).name for name, db in scope.databases.items()}
+    pages = scope.each(
+        lambda name: audit.list(action=action, by=by, limit=limit, after=cursor.after[name], database=name),
+        {home: name for name, home in homes.items()}.values(),
+    )
+    page = cursor.merge(pages, limit, attrgetter("at"))
+    return MergedPage([(str(each.detail.get("database", homes[name])), each) for name, each in page.items], page.next)
+
+
+def time_shares(scope: Scope, seconds: float) -> Callable[[], float]:
+    """Return a function that gives the next schema its share of a time limit, including what others have left."""
+    deadline, left = monotonic() + seconds, len(scope.databases) + 1
+
+    def share() -> float:
+        nonlocal left
+        left -= 1
+        return max(deadline - monotonic(), 0) / max(left, 1) if scope.has_several else seconds
+
+    return share

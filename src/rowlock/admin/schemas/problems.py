@@ -1,0 +1,62 @@
+"""Report a problem that several schemas have as one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from operator import attrgetter
+
+from rowlock.admin.diagnosis import of_groups
+from rowlock.admin.schemas.sums import SharedFailure, grouped, sum_failures
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.settlement import State
+from rowlock.model.validation import counted
+from rowlock.store.admin.failures import Failure
+
+_STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCKED, ProblemKind.DEAD: State.DEAD}
+
+
+def merge_problems(problems: Iterable[Problem], failures: Mapping[str, Iterable[Failure]]) -> Iterator[Problem]:
+    """Yield one problem for each cause. `failures` has the failure groups of the schemas, by database name."""
+    groups = sum_failures(failures)
+    for pairs in grouped({"": problems}, _cause):
+        same = [problem for _, problem in pairs]
+        worst = max(same, key=attrgetter("needs_attention", "count"))
+        schemas = tuple(dict.fromkeys(each.database for each in same))
+        if len(schemas) == 1:
+            yield from same
+        elif not _is_of_failures(worst):
+            yield _likewise(worst, same, schemas)
+        elif in_state := [each for each in groups if each.state is _STATES[worst.kind]]:
+            yield _of_failures(worst, in_state)
+
+
+def _is_of_failures(problem: Problem) -> bool:
+    return problem.kind in _STATES and problem.table is None
+
+
+def _cause(problem: Problem) -> object:
+    return problem.kind, problem.queue, problem.table, problem.limit, None if _is_of_failures(problem) else problem.job
+
+
+def _of_failures(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
+    schemas = tuple(sorted({name for each in groups for name in each.schemas}))
+    found = of_groups(worst.kind, groups, worst.advice, where=f" in {counted(len(schemas), 'schema')}")
+    database = max(groups, key=attrgetter("count")).schemas[0]  # where `job_id` is
+    return replace(found, needs_attention=worst.needs_attention, database=database, schemas=schemas)
+
+
+def _likewise(worst: Problem, same: Sequence[Problem], schemas: tuple[str, ...]) -> Problem:
+    """Describe the worst case, because the numbers and ids of a summary belong to one schema."""
+    count, command = sum(each.count for each in same), worst.command
+    if not count and all(each.summary == worst.summary for each in same):
+        summary = f"{worst.summary} in {len(schemas):,} schemas"
+    else:
+        where = "" if worst.database in worst.summary else f" in {worst.database}"
+        summary = f"{worst.summary}{where}, and likewise in {counted(len(schemas) - 1, 'other schema')}"
+    everywhere = command[:-2] if command[-2:-1] == ("--database",) else command
+    if command[:2] == ("jobs", "list"):
+        command = everywhere
+    elif command[:2] in {("queues", "resume"), ("limits", "reset")}:
+        command = (*everywhere, "--all-schemas")
+    return replace(worst, summary=summary, command=command, count=count, schemas=schemas)

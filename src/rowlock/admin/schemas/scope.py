@@ -1,0 +1,89 @@
+"""The schemas that a command or a page covers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import ParamSpec, TypeVar
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import DatabaseUnavailable, EnqueueBusy, LoginRefused, NotFound, TransactionConflict
+from rowlock.store.database import Database, StoreFunction
+from rowlock.store.db import with_lock_timeout
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def all_schemas(databases: Mapping[str, Database]) -> list[Database]:
+    """Return the tenant schemas, after their main schemas and the default database. Without tenants, return none."""
+    parents = {db.declared_name for db in databases.values() if db.tenant is not None}
+    return [db for db in databases.values() if parents and (db.declared_name in parents or db.name == "default")]
+
+
+def listed(names: Collection[str], max_named: int = 5) -> str:
+    """Return the first names, and the number of the others."""
+    more = f" and {len(names) - max_named:,} more" if len(names) > max_named else ""
+    return ", ".join(list(names)[:max_named]) + more
+
+
+class Scope:
+    """One database, or several schemas. A schema that fails is left out from then on, and its error is in `failed`.
+
+    If all have failed, the first error is raised. So with one database, errors propagate as usual.
+    """
+
+    def __init__(self, databases: Iterable[Database]) -> None:
+        self.databases = {db.name: db for db in databases}
+        self.has_several = len(self.databases) > 1
+        self.failed: dict[str, Exception] = {}
+
+    def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> dict[str, T]:
+        """Run a store function that only reads in each schema. Return the results by database name."""
+        read = with_lock_timeout(function) if self.has_several else function
+        return self._collect(lambda db: db.run(read, *args, **kwargs), self.databases)
+
+    def each(self, call: Callable[[str], T], only: Iterable[str] | None = None) -> dict[str, T]:
+        """Call a function with each database name, or with `only` these. Return the results by name."""
+
+        def checked(db: Database) -> T:
+            if self.has_several:
+                db.run(with_lock_timeout(_touch))  # MySQL would wait a day for a locked table
+            return call(db.name)
+
+        return self._collect(checked, self.databases if only is None else only)
+
+    def each_that_has(self, change: Callable[[str], object], only: Iterable[str] | None = None) -> list[str]:
+        """Change something that some schemas may lack. Return those that have it. Raises NotFound if none has."""
+
+        def missing(name: str) -> NotFound | None:
+            try:
+                change(name)
+            except NotFound as error:
+                return error
+            return None
+
+        errors = self.each(missing, only)
+        if errors and all(errors.values()):
+            raise next(filter(None, errors.values()))
+        return [name for name, error in errors.items() if error is None]
+
+    def _collect(self, call: Callable[[Database], T], names: Iterable[str]) -> dict[str, T]:
+        results: dict[str, T] = {}
+        for db in (self.databases[name] for name in names if name not in self.failed):
+            # Skip the tenants of an unreachable database, because each would wait for its own timeout.
+            if isinstance(outage := self.failed.get(db.declared_name), DatabaseUnavailable | LoginRefused):
+                self.failed[db.name] = outage
+                continue
+            try:
+                results[db.name] = call(db)
+            except (*DATABASE_FAILURES, EnqueueBusy, TransactionConflict) as error:
+                self.failed[db.name] = error
+        if len(self.failed) == len(self.databases):
+            raise next(iter(self.failed.values()))
+        return results
+
+
+def _touch(conn: Connection, _db: Database) -> None:
+    conn.exec_driver_sql("SELECT id FROM rowlock_job WHERE id = 0")

@@ -1,0 +1,122 @@
+"""Add up what was read in several schemas. Each function takes the results by database name."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from operator import attrgetter
+from typing import TypeVar
+
+from rowlock.admin.queues import QueueInfo
+from rowlock.store.admin.bulk import BulkResult
+from rowlock.store.admin.counts import Count
+from rowlock.store.admin.failures import Failure
+from rowlock.store.admin.limits import LimitInfo
+from rowlock.store.workers import WorkerInfo
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class SharedFailure(Failure):
+    """A failure group of one or more schemas."""
+
+    schemas: tuple[str, ...]
+    """The database names of these schemas. `latest` is in the first."""
+
+
+def grouped(found: Mapping[str, Iterable[T]], key: Callable[[T], Hashable]) -> list[list[tuple[str, T]]]:
+    """Return the groups of items with the same key. Each item comes with its database name."""
+    groups: dict[Hashable, list[tuple[str, T]]] = {}
+    for name, items in found.items():
+        for item in items:
+            groups.setdefault(key(item), []).append((name, item))
+    return list(groups.values())
+
+
+def sum_counts(found: Mapping[str, Iterable[Count]]) -> list[Count]:
+    """Return the counts by queue and state."""
+    groups = ([count for _, count in group] for group in grouped(found, attrgetter("queue", "state")))
+    sums = (
+        replace(
+            counts[0],
+            count=sum(each.count for each in counts),
+            future=sum(each.future for each in counts),
+            retrying=sum(each.retrying for each in counts),
+            estimated=any(each.estimated for each in counts),
+            oldest=min((each.oldest for each in counts if each.oldest), default=None),
+        )
+        for counts in groups
+    )
+    return sorted(sums, key=attrgetter("queue", "state"))
+
+
+def sum_queues(found: Mapping[str, Iterable[QueueInfo]]) -> list[tuple[QueueInfo, list[str]]]:
+    """Return each queue with the schemas in which it is paused. `paused_at` is the earliest of these pauses."""
+    sums = [
+        (
+            replace(
+                group[0][1],
+                paused_at=min((each.paused_at for _, each in group if each.paused_at), default=None),
+                counts=tuple(sum_counts({name: each.counts for name, each in group})),
+            ),
+            [name for name, each in group if each.paused_at],
+        )
+        for group in grouped(found, attrgetter("name", "table"))
+    ]
+    return sorted(sums, key=lambda pair: (pair[0].name, pair[0].table or ""))
+
+
+def sum_failures(found: Mapping[str, Iterable[Failure]]) -> list[SharedFailure]:
+    """Return the failure groups, latest first."""
+    sums: list[SharedFailure] = []
+    for group in grouped(found, attrgetter("job", "state", "category", "error")):
+        group.sort(key=lambda pair: pair[1].last or pair[1].latest.created_at, reverse=True)
+        newest = group[0][1]
+        sums.append(
+            SharedFailure(
+                newest.job,
+                newest.state,
+                newest.category,
+                newest.error,
+                count=sum(each.count for _, each in group),
+                first=min((each.first for _, each in group if each.first), default=None),
+                last=newest.last,
+                latest=newest.latest,
+                schemas=tuple(name for name, _ in group),
+            )
+        )
+    return sorted(sums, key=lambda each: each.last or each.latest.created_at, reverse=True)
+
+
+def sum_limits(found: Mapping[str, Iterable[LimitInfo]]) -> list[tuple[LimitInfo, list[str]]]:
+    """Return each limit with its schemas. A limit whose values differ between schemas is listed once for each value."""
+    sums = [
+        (replace(group[0][1], in_work=sum(each.in_work for _, each in group)), [name for name, _ in group])
+        for group in grouped(found, attrgetter("name", "concurrency", "rate", "every", "is_set"))
+    ]
+    return sorted(sums, key=lambda pair: pair[0].name)
+
+
+def sum_results(found: Mapping[str, BulkResult]) -> BulkResult:
+    """Return the numbers of a bulk change. The result has ids only if there is one schema."""
+    results = list(found.values())
+    if len(results) == 1:
+        return results[0]
+    return BulkResult(
+        sum(each.count for each in results),
+        sum(each.conflicts for each in results),
+        sum(each.unknown for each in results),
+    )
+
+
+def sum_workers(found: Mapping[str, Iterable[WorkerInfo]]) -> list[WorkerInfo]:
+    """Return each worker once, with its last heartbeat, and the jobs that it runs in all schemas."""
+    sums: list[WorkerInfo] = []
+    for group in grouped(found, attrgetter("name")):
+        workers = [each for _, each in group]
+        running = sum((Counter(each.running) for each in workers), Counter[str]())
+        queues = {queue: slots for each in workers for queue, slots in each.queues.items()}
+        sums.append(replace(max(workers, key=attrgetter("seen_at")), queues=queues, running=dict(running)))
+    return sorted(sums, key=attrgetter("name"))

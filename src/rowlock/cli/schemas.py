@@ -1,0 +1,73 @@
+"""Which tenant schemas a command covers."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Generator, Iterable
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from rowlock.cli import output
+from rowlock.cli.failing import CommandError
+from rowlock.cli.lookup import application
+from rowlock.model.validation import counted
+
+if TYPE_CHECKING:
+    from rowlock.admin.schemas.scope import Scope
+    from rowlock.app import App
+
+AllSchemas = Annotated[bool, typer.Option("--all-schemas", help="Change the main schema and all listed ones.")]
+CHOOSE = "give --schema NAME for one schema, or --all-schemas"
+
+
+@contextmanager
+def covering(argument: str | None, database: str | None, *, all_schemas: bool = False) -> Generator[tuple[App, Scope]]:
+    """Import the application, and yield it with the named database, or else with all its schemas.
+
+    After the block, name the schemas that have failed, and exit with 1 if there are any. So print inside the block.
+    """
+    from rowlock.admin.schemas import scope
+    from rowlock.databases import pick
+    from rowlock.worker.monitoring.error_log import describe_error
+
+    if all_schemas and database is not None:
+        raise CommandError("--all-schemas and --schema are given; give one or the other")
+    with closing(application(argument)) as app:
+        found = scope.Scope((database is None and scope.all_schemas(app.databases)) or [pick(app.databases, database)])
+        yield app, found
+    for name, error in found.failed.items():
+        output.note(
+            output.readable(f"rowlock: {name} has failed, so the output leaves it out: {describe_error(error)}")
+        )
+    if found.failed:
+        raise typer.Exit(1)
+
+
+def confirm_all(scope: Scope, question: str, *, all_schemas: bool) -> None:
+    """Ask before several schemas are changed without --all-schemas. Raises CommandError if there is no terminal."""
+    if not scope.has_several or all_schemas:
+        return
+    if not sys.stdin.isatty():
+        raise CommandError(f"there are {len(scope.databases):,} schemas, and no terminal to ask on; {CHOOSE}")
+    output.note(", ".join(scope.databases))
+    typer.confirm(output.readable(f"{question} in these {len(scope.databases):,} schemas?"), abort=True, err=True)
+
+
+def answer_in(scope: Scope, names: Collection[str], text: str, value: dict[str, object], *, json: bool) -> None:
+    """Print the result of a change. If there are several schemas, add those to which it applies."""
+    if scope.has_several:
+        share = counted(len(names), "schema")
+        if len(names) < len(scope.databases):
+            share = f"{len(names):,} of {len(scope.databases):,} schemas"
+        text, value = f"in {share}: {text}", value | {"schemas": list(names)}
+    output.answer(text, value, json=json)
+
+
+def table_in(scope: Scope, columns: tuple[str, ...], rows: Iterable[tuple[str, tuple[str, ...]]]) -> None:
+    """Print a table. If there are several schemas, each row begins with its own."""
+    if scope.has_several:
+        output.table(("schema", *columns), [(name, *row) for name, row in rows])
+    else:
+        output.table(columns, [row for _, row in rows])

@@ -1,0 +1,45 @@
+"""Ask in which schemas a queue or a limit should change."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from rowlock.admin.schemas.scope import listed
+from rowlock.web.page import PageContext
+
+
+def confirmed_schemas(page: PageContext) -> list[str] | None:
+    """Return the database names that the form may change, or None if the user has to confirm them first."""
+    if not (page.scope.has_several or page.param("confirmed")):
+        return list(page.scope.databases)
+    if not page.param("confirmed"):
+        return None
+    if not (names := page.params("schema")):
+        raise HTTPException(400, "Choose at least one schema.")
+    return [page.checked_schema(name) for name in dict.fromkeys(names)]
+
+
+def ask(page: PageContext, path: str, question: str, button: str, *fields: str) -> Response:
+    """Show a form that names the schemas, and sends these fields of the request to `path` again.
+
+    It offers the schemas of the request, or else all.
+    """
+    values = {name: page.raw_param(name) or "" for name in fields}
+    schemas = [page.checked_schema(name) for name in dict.fromkeys(page.params("schema") or page.scope.databases)]
+    return page.render("confirmation.html", schemas=schemas, at=path, question=question, button=button, fields=values)
+
+
+def where(page: PageContext, names: Collection[str]) -> str:
+    """Return the words that say in which schemas something has changed. Without tenants, there are none."""
+    if not page.scope.has_several:
+        return f" in schema {page.database}" if page.is_one_schema else ""
+    total = len(page.scope.databases)
+    return f" in all {total:,} schemas" if len(names) == total else f" in {len(names):,} of {total:,} schemas"
+
+
+def left_out(page: PageContext) -> str:
+    """Return the sentence that names the schemas in which a change has failed, if there are any."""
+    return f" It has failed in {listed(page.scope.failed)}. Try again there." if page.scope.failed else ""

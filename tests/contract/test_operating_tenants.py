@@ -1,0 +1,321 @@
+"""Commands and the dashboard cover all tenant schemas."""
+
+from __future__ import annotations
+
+import html
+import io
+import re
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import Access, App
+from rowlock.store.admin import limits
+from rowlock.testing import TestApp
+from rowlock.web import id_list, status_cache
+from support.cli import Result, commands
+from support.databases import Database
+from support.tenants import Shop
+from support.visitor import Visitor, by_name
+
+pytestmark = pytest.mark.rest
+Cli = Callable[..., Result]
+ALL = ["default", "default.acme", "default.globex", "default.hooli"]
+
+
+@pytest.fixture(autouse=True)
+def wait_for_each_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_cache, "WAIT_S", 600)
+    monkeypatch.setattr(status_cache, "REFRESH_S", 600)
+
+
+@pytest.fixture
+def shop() -> Shop:
+    return Shop(["acme", "globex", "hooli"])
+
+
+@pytest.fixture
+def t(shop: Shop) -> Iterator[TestApp]:
+    """Two jobs are dead in acme, and a newer one in globex."""
+    with TestApp(shop.app) as t:
+        shop.outage(t, {"acme": [4710, 4711], "globex": [4750]})
+        yield t
+
+
+@pytest.fixture
+def cli_of(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[[App], Cli]]:
+    def cli_of(app: App) -> Cli:
+        monkeypatch.setitem(sys.modules, "tenants", SimpleNamespace(app=app))
+        monkeypatch.setenv("ROWLOCK_APP", "tenants:app")
+        return cli
+
+    with commands(capsys, tmp_path) as cli:
+        yield cli_of
+
+
+@pytest.fixture
+def cli(cli_of: Callable[[App], Cli], shop: Shop, t: TestApp) -> Cli:
+    return cli_of(shop.app)
+
+
+@pytest.fixture
+def ada(shop: Shop, t: TestApp) -> Visitor:
+    return Visitor(shop.app.dashboard(authorize=by_name))
+
+
+def dead(app: App) -> list[int]:
+    return [each.dead for each in app.status().databases]
+
+
+def paused(app: App) -> list[str]:
+    return [name for name in ALL if any(each.paused_at for each in app.queues.list(database=name))]
+
+
+def declare_limit(app: App, *names: str) -> None:
+    app.limit("partner", concurrency=5)
+    for name in names:
+        app.databases[name].run(limits.declare, app.declared_limits.values())
+
+
+def type_in(monkeypatch: pytest.MonkeyPatch, answer: str) -> None:
+    class Terminal(io.StringIO):
+        def isatty(self) -> bool:
+            return True
+
+    monkeypatch.setattr(sys, "stdin", Terminal(answer))
+
+
+def form_of(response: Any) -> dict[str, list[str]]:
+    """Return the fields that the page's last form sends."""
+    assert response.status_code == 200, response.text
+    fields: dict[str, list[str]] = {}
+    for name, value in re.findall(r'<input [^>]*name="(\w+)" value="([^"]*)"', response.text.rpartition("<form")[2]):
+        fields.setdefault(name, []).append(html.unescape(value))
+    return fields
+
+
+# --- status -------------------------------------------------------------------------------------------------
+
+
+def test_one_outage_in_several_schemas_is_one_problem(shop: Shop, cli: Cli) -> None:  # contract: V6, O8
+    [problem] = [each for each in shop.app.status().problems if each.kind == "dead"]
+    assert problem.summary == "3 jobs are dead in 2 schemas: shop.charge (PartnerDown)"
+    assert (problem.count, problem.schemas) == (3, ("default.acme", "default.globex"))
+    assert shop.app.jobs.get(problem.job_id or 0, database=problem.database).state == "dead"
+    out = cli("status").out
+    assert "Schemas: default.acme, default.globex" in out
+    assert "$ rowlock jobs list --state dead\n" in out
+    assert "[default.acme] 2 jobs are dead: " in cli("status", "--schema", "acme").out
+
+
+def test_the_same_pause_is_one_problem_and_another_queue_is_another(shop: Shop, t: TestApp) -> None:  # contract: V6
+    for queue, schema in ("billing", "acme"), ("billing", "hooli"), ("mail", "acme"):
+        shop.app.queues.pause(queue, database=schema)
+    assert {each.summary: each.command for each in shop.app.status().problems if each.kind == "paused_queue"} == {
+        "Queue 'billing' is paused in 2 schemas": ("queues", "resume", "billing", "--all-schemas"),
+        "Queue 'mail' is paused": ("queues", "resume", "mail", "--database", "default.acme"),
+    }
+
+
+# --- commands -----------------------------------------------------------------------------------------------
+
+
+def test_commands_read_all_schemas(shop: Shop, cli: Cli) -> None:  # contract: V6
+    assert re.search(r"^default.globex +1 +dead", cli("jobs", "list", "--search", "order 4750").out, re.MULTILINE)
+    assert [each["count"] for each in cli("jobs", "counts", "--json").json] == [3]
+    assert [each["count"] for each in cli("jobs", "counts", "--json", "--schema", "acme").json] == [2]
+    shop.app.queues.pause("billing", database="hooli", by="ann")
+    assert [each["paused_in"] for each in cli("queues", "list", "--json").json] == [["default.hooli"]]
+    assert [(each["database"], each["by"]) for each in cli("audit", "--json").json["items"]] == [(ALL[3], "ann")]
+
+
+@pytest.mark.parametrize("limit", ["1", "2", "3"])
+def test_pages_have_each_job_once_newest_first(shop: Shop, t: TestApp, cli: Cli, limit: str) -> None:  # contract: V6
+    shop.outage(t, {"acme": [4712], None: [1]})
+    seen, after = list[tuple[str, int]](), list[str]()
+    for _ in range(5):
+        page = cli("jobs", "list", "--json", "--limit", limit, *after).json
+        seen += [(each["database"], each["id"]) for each in page["items"]]
+        if page["next"] is None:
+            break
+        after = ["--after", page["next"]]
+    assert page["next"] is None
+    assert seen == [(ALL[0], 1), (ALL[1], 3), (ALL[2], 1), (ALL[1], 2), (ALL[1], 1)]
+
+
+def test_a_wrong_cursor_is_refused(cli: Cli, ada: Visitor) -> None:  # contract: V6
+    good = cli("jobs", "list", "--json", "--limit", "1").json["next"]
+    for wrong in "7", "x" + good, good + ".1", good + "9" * 20, good + "٣", good + "-1":
+        assert "isn't a position in this list" in cli("jobs", "list", "--after", wrong).sentence
+        assert ada.get(f"/audit?after={wrong}").status_code == 400
+
+
+def test_an_id_needs_its_schema(shop: Shop, cli: Cli, ada: Visitor) -> None:  # contract: V6
+    for command in ("jobs", "show"), ("jobs", "explain"), ("jobs", "purge"), ("batches", "show"):
+        assert "each schema has its own ids" in cli(*command, "1").sentence
+    assert "each schema has its own ids" in cli("jobs", "purge", "1", "--all-schemas").sentence
+    for response in ada.get("/jobs/1"), ada.get("/batches/1"), ada.post("/change", action="purge", id=1):
+        assert (response.status_code, "needs its schema" in response.text) == (400, True)
+    assert cli("jobs", "purge", "1", "--schema", "globex").code == 0
+    assert dead(shop.app) == [0, 2, 0, 0]
+
+
+def test_commands_change_all_schemas_only_when_told_to(shop: Shop, cli: Cli) -> None:  # contract: V6
+    declare_limit(shop.app, *ALL[:3])
+    replay, pause = ("jobs", "replay", "--state", "dead"), ("queues", "pause", "billing")
+    limit = ("limits", "set", "partner", "--concurrency", "0")
+    for command in (*replay, "--yes"), pause, limit, ("queues", "resume", "billing"), ("limits", "reset", "partner"):
+        assert "--all-schemas" in cli(*command).sentence
+        assert "one or the other" in cli(*command, "--all-schemas", "--schema", "acme").sentence
+    assert "3 jobs would be replayed (2 in default.acme, 1 in default.globex)" in cli(*replay, "--dry-run").out
+    assert (dead(shop.app), paused(shop.app)) == ([0, 2, 1, 0], [])
+
+    assert cli(*replay, "--all-schemas", "--yes", "--limit", "2", "--json").json["schemas"] == {"default.acme": 2}
+    assert cli(*replay, "--all-schemas", "--yes", "--json").json["schemas"] == {"default.globex": 1}
+    assert "in 4 schemas: queue 'billing' is paused" in cli(*pause, "--all-schemas").out
+    assert (dead(shop.app), paused(shop.app)) == ([0, 0, 0, 0], ALL)
+    assert "in 3 of 4 schemas" in cli(*limit, "--all-schemas").out
+    assert cli("limits", "reset", "partner", "--schema", "acme").code == 0
+    assert [(each["concurrency"], each["schemas"]) for each in cli("limits", "list", "--json").json] == [
+        (0, ["default", "default.globex"]),
+        (5, ["default.acme"]),
+    ]
+    assert "has no limit 'typo'" in cli("limits", "reset", "typo", "--all-schemas").sentence
+
+
+def test_a_commands_question_names_the_schemas(shop: Shop, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: V6
+    for answer, left, stopped in ("n\n", [0, 2, 1, 0], []), ("y\n", [0, 0, 0, 0], ALL):
+        type_in(monkeypatch, answer * 2)
+        assert "2 in default.acme, 1 in default.globex" in cli("jobs", "purge", "--state", "dead").err
+        assert ", ".join(ALL) in cli("queues", "pause", "billing").err
+        assert (dead(shop.app), paused(shop.app)) == (left, stopped)
+
+
+# --- the dashboard ------------------------------------------------------------------------------------------
+
+
+def test_pages_cover_all_schemas_or_say_that_they_dont(shop: Shop, ada: Visitor) -> None:  # contract: V6, D1
+    assert "3 jobs are dead in 2 schemas: shop.charge (PartnerDown)" in ada.text("/")
+    assert 'href="/in/default.globex/jobs/1"' in ada.get("/jobs?search=order+4750").text
+    assert "Dead 3" in ada.text("/jobs")
+    assert "Dead 3" in ada.text("/jobs?job=shop.charge&state=due")
+    assert ada.text("/failures").count("shop.charge") == 1
+    shop.app.queues.pause("billing", database="hooli", by="ann")
+    assert "ann default.hooli Pause" in ada.text("/audit")
+    for path in "/", "/jobs", "/failures", "/queues", "/limits", "/workers", "/audit":
+        assert "only schema" not in ada.text(path)
+        assert "only schema default.acme" in ada.text(f"/in/default.acme{path}")
+    for path in "/charts", "/batches", "/schedules":
+        assert "Failures 3" in ada.text(path)
+        assert "only schema default " in ada.text(path)
+    assert "No job matches in this schema" in ada.text("/in/default.acme/jobs?search=order+4750")
+
+
+def test_a_preview_names_the_schemas_and_fixes_the_jobs(
+    shop: Shop, t: TestApp, ada: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: V6, D2
+    path = "/change?action=purge&state=dead"
+    assert "default.acme 2 jobs default.globex 1 job" in ada.text(path)
+    form = form_of(ada.get(path))
+    shop.outage(t, {"acme": [9], "hooli": [9]})
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 2)
+    assert "3 jobs purged" in ada.told(ada.post("/change", **form_of(ada.post("/change", **form))))
+    assert dead(shop.app) == [0, 1, 0, 1]
+
+
+def test_a_chosen_job_is_changed_only_in_its_schema(shop: Shop, ada: Visitor) -> None:  # contract: V6, D2
+    assert 'name="id" value="default.globex:1"' in ada.get("/jobs?state=dead").text
+    done = ada.post("/change", **form_of(ada.get("/change?action=replay&state=dead&chosen=yes&id=default.globex:1")))
+    assert (done.headers["location"], dead(shop.app)) == ("/in/default.globex/jobs/1", [0, 2, 0, 0])
+
+
+def test_pause_and_limits_ask_for_the_schemas(shop: Shop, ada: Visitor) -> None:  # contract: V6, D2
+    form = form_of(ada.post("/queues", name="billing", action="pause"))
+    assert (form["schema"], paused(shop.app)) == (ALL, [])
+    for schemas in [], ["default.acme", "nope"]:
+        assert ada.post("/queues", **form | {"schema": schemas}).status_code == 400
+    assert paused(shop.app) == []
+    assert "paused in 2 of 4 schemas" in ada.told(ada.post("/queues", **form | {"schema": ALL[:2]}))
+    assert "Queue 'billing' is paused in 2 schemas" in ada.text("/")
+    assert "paused in all 4 schemas" in ada.told(ada.post("/queues", **form))
+    assert "goes on in schema default.acme" in ada.told(ada.post("/in/default.acme/queues", name="billing"))
+    assert "Queue 'billing' is paused in 3 schemas" in ada.text("/")  # a change ends the cached diagnosis
+
+    declare_limit(shop.app, *ALL)
+    form = form_of(ada.post("/limits", name="partner", action="set", concurrency="0"))
+    assert [each.concurrency for each in shop.app.limits.list(database="acme")] == [5]
+    assert "changed in all 4 schemas" in ada.told(ada.post("/limits", **form))
+    assert [each.concurrency for each in shop.app.limits.list(database="acme")] == [0]
+
+
+@pytest.mark.parametrize("schemas", [["acme"], ["acme", "default.hooli", "gone"]])
+def test_a_user_sees_and_changes_only_their_schemas(shop: Shop, t: TestApp, schemas: list[str]) -> None:
+    # contract: V6, D3
+    for schema in "globex", "acme", "hooli":
+        shop.app.queues.pause("billing", database=schema, by=schema)
+    eve = Visitor(shop.app.dashboard(authorize=lambda _: Access("eve", act=True, payloads=True, schemas=schemas)))
+    pages = ["/", "/jobs", "/jobs?search=1", "/failures", "/queues", "/audit", "/change?action=purge&state=dead"]
+    for path in (*pages, "/charts", "/batches", "/schedules", "/limits", "/workers"):
+        assert not re.search(r"globex|order=4750|3 jobs|/in/default/", eve.get(path).text), path
+        assert "Failures 2" in eve.text(path)
+    assert [eve.get(f"/in/{name}/").status_code for name in ALL[:3]] == [404, 200, 404]
+    forged = [
+        eve.post("/change", action="purge", id="default.globex:1"),
+        eve.post("/change", action="purge", previewed=id_list.pack({"default.acme": [1], "default.globex": [1]})),
+        eve.post("/queues", name="billing", action="resume", confirmed="yes", schema="default.globex"),
+    ]
+    assert [each.status_code for each in forged] == [400] * 3
+    assert (dead(shop.app), paused(shop.app)) == ([0, 2, 1, 0], ALL[1:])
+
+
+def test_no_schemas_allow_nothing(shop: Shop, t: TestApp) -> None:  # contract: D3
+    assert Visitor(shop.app.dashboard(authorize=lambda _: Access("eve", schemas=[]))).get("/").status_code == 403
+    wrong: list[Any] = ["acme", [None], 7, False]
+    for schemas in wrong:
+        with pytest.raises(TypeError, match="list of names"):
+            Access("eve", schemas=schemas)
+
+
+# --- a schema that fails --------------------------------------------------------------------------------------
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V3: SQLite has no schemas")
+def test_a_missing_and_a_locked_schema_hide_no_other(
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine, cli_of: Callable[[App], Cli]
+) -> None:  # contract: V6
+    missing, locked, good = names = [f"{database.parsed.database}{each}" for each in "abc"]
+    settings = {"database": {"default": {"url": database.url, "schemas": names}}, "job": {"enqueue_wait_ms": 100}}
+    app, is_postgresql = app_factory(settings=settings, max_attempts=1, timeout=30), engine.name == "postgresql"
+
+    @app.job(name="shop.charge")
+    def charge() -> None: ...
+
+    ada, cli = Visitor(app.dashboard(authorize=by_name)), cli_of(app)
+    with engine.connect() as conn:
+        try:
+            first, _ = (charge.using(schema=good).enqueue().id for _ in range(2))
+            conn.exec_driver_sql(f"DROP TABLE {missing}.rowlock_job")
+            conn.commit()
+            conn.exec_driver_sql(f"LOCK TABLE {locked}.rowlock_job" + ("" if is_postgresql else " WRITE"))
+            assert "can't be read, and likewise in 1 other schema" in ada.text("/")
+            page = ada.text("/jobs?search=charge")
+            assert f"leaves out what can't be read: default.{missing}, default.{locked}" in page
+            assert f"shop.charge {first} default.{good}" in page
+            done = cli("jobs", "cancel", "--job", "shop.charge", "--all-schemas", "--yes", "--json")
+            assert (done.code, done.json["schemas"]) == (1, {f"default.{good}": 2})
+            assert re.findall(r"default\.(\w+) has failed", done.err) == [missing, locked]
+            hint = app.jobs.explain(charge.enqueue().id if app.queues.pause("default") else 0).sentence
+            assert "queues resume default --database default`" in hint  # the command needs its schema
+        finally:
+            conn.invalidate()
+    with engine.begin() as conn:
+        for name in names:
+            conn.exec_driver_sql(f"DROP SCHEMA {name}" + (" CASCADE" if is_postgresql else ""))
