@@ -8,6 +8,7 @@ from time import monotonic
 
 from rowlock.admin.status import Status, status
 from rowlock.model.problems import MAX_WAIT
+from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.application import AppView
 
 REFRESH_S = 10
@@ -54,5 +55,5 @@ class StatusCache:
 
     def _refresh(self) -> None:
         started = monotonic()
-        self._status = status(self._app, None, MAX_WAIT)
+        self._status = status(self._app, None, MAX_WAIT, MAX_CHECKED)
         self._started_at, self._refreshed_at = started, monotonic()
