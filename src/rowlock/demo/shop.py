@@ -13,7 +13,7 @@ FIRST_ORDER = 4700
 CUSTOMERS = ("ada", "bo", "chen", "dara", "emil", "farah", "gus")
 VAT = {"DE": 19, "FR": 20, "NL": 21}
 INCIDENTS = (
-    "The carrier is down for one minute in three. Watch shop.book_shipping retry and recover.",
+    "The carrier is down for one minute in three. Watch shop.book_shipping fail and recover in Charts.",
     "Some invoices are dead. Find the line of code that raised the error.",
     "Some newsletters never start, because their queue's name has a typo.",
     "A deploy changed the signature of shop.refund, and older jobs are blocked.",
