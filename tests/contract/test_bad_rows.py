@@ -27,7 +27,7 @@ from support.cli import commands
 from support.crawler import crawl, routes
 from support.databases import Database
 from support.live import Live
-from support.queue_tables import Queue, every_form
+from support.queue_tables import FORMS, Queue, every_form, skip_missing
 from support.visitor import Visitor
 from support.waiting import wait_until
 
@@ -340,6 +340,33 @@ def test_status_names_results_and_rows_of_queue_tables_as_far_as_it_is_told(  # 
     monkeypatch.setitem(sys.modules, "bad_rows", SimpleNamespace(app=shop.app))
     with commands(capsys, tmp_path) as cli:
         assert of_results in cli("status", "bad_rows:app").out
+
+
+class Tenant(sa.TypeDecorator[str]):
+    """A type that, like an enum, can't read a value that it doesn't know."""
+
+    impl, cache_ok = sa.String(20), True
+
+    def process_result_value(self, value: str | None, dialect: sa.Dialect) -> str | None:
+        return {"acme": "acme", None: None}[value]
+
+
+@pytest.mark.parametrize("form", FORMS)
+async def test_an_unreadable_partition_stops_no_other_row(  # contract: W7, C5
+    app_factory: Callable[..., App], database: Database, form: str, dialect: str
+) -> None:
+    live, done = Live(app_factory, database), list[str]()
+    mail = Queue(live, skip_missing(form, dialect), "attempt", "partition", types={"partition": Tenant()})
+
+    @mail.subscribe(max_attempts=2, dead_letter=mail.letters())
+    async def send(body: str) -> None:
+        done.append(body)
+
+    mail.add("bad", partition="unknown")
+    mail.add("good", partition="acme")
+    async with live.worker():
+        await mail.until_empty()
+    assert done == ["good"]
 
 
 def test_a_put_repairs_an_unreadable_schedule(shop: Shop) -> None:  # contract: W7

@@ -128,14 +128,14 @@ class AdvisoryLockedRows(LockedTable):
         conditions = queue.exhausted(db)
         if conditions is None:
             return []
-        mutex_keys = [column for mutex_key in queue.mutex_keys for column in mutex_key]
-        rows = conn.execute(sa.select(queue.id.label("rl_id"), *mutex_keys).where(*conditions).limit(limit)).all()
+        statement = candidates.select_candidates(queue).where(*conditions).limit(limit)
+        rows = candidates.read_candidates(conn, queue, statement)
         conn.commit()
         found: list[MovedJob] = []
         for row in rows:
-            keys = keys_of(queue, Candidate(row.rl_id, queue.values_of(row)))
+            keys = keys_of(queue, row)
             if self._try_all(conn, db, keys):
-                again = candidates.lock_exhausted(conn, db, queue, 1, only=row.rl_id)
+                again = candidates.lock_exhausted(conn, db, queue, 1, only=row.id)
                 found += moved(conn, db, queue, again)
                 conn.commit()
                 free_last(conn, db, len(keys))

@@ -156,29 +156,41 @@ def _of_span(
     conn: Connection, db: SqlContext, queue: TableQueue, seen: Skip, span: Span, *, more: int
 ) -> Iterator[Candidate]:
     size = more + min(more, 32)
-    mutex_keys = [column for mutex_key in queue.mutex_keys for column in mutex_key]
     while size <= MAX_CANDIDATES:
         statement = (
-            sa.select(queue.id.label("rl_id"), *mutex_keys)
+            select_candidates(queue)
             .where(*due(db, queue), *_not_skipped(db, queue, seen), *span.where)
             .order_by(*span.order)
             .limit(_literal(size))
         )
         began = monotonic()
-        rows = conn.execute(table_dialect(db).by_index(statement, queue.table, span.by)).all()
+        found = read_candidates(conn, queue, table_dialect(db).by_index(statement, queue.table, span.by))
         queue.due_index.took(monotonic() - began)
-        for row in rows:
-            values = queue.values_of(row)
-            seen.ids.add(row.rl_id)
+        for id_, values in found:
+            seen.ids.add(id_)
             if any(value in there for value, there in zip(values, seen.mutex_keys, strict=True) if value is not None):
                 continue
             for value, there in zip(values, seen.mutex_keys, strict=True):
                 if value is not None:
                     there.add(value)
-            yield Candidate(row.rl_id, values)
-        if len(rows) < size:
+            yield Candidate(id_, values)
+        if len(found) < size:
             return
         size *= 2
+
+
+def select_candidates(queue: TableQueue) -> sa.Select[Any]:
+    """Return the SELECT of each row's id and mutual exclusion keys."""
+    return sa.select(queue.id.label("rl_id"), *(column for mutex_key in queue.mutex_keys for column in mutex_key))
+
+
+def read_candidates(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list[Candidate]:
+    """Run a statement from `select_candidates`. A row with an unreadable key gets none, as its handler won't run."""
+    no_keys = (None,) * len(queue.mutex_keys)
+    return [
+        Candidate(row.rl_id, no_keys if isinstance(row, Unreadable) else queue.values_of(row))
+        for row in read(conn, queue, statement)
+    ]
 
 
 def due(db: SqlContext, queue: TableQueue) -> list[ColumnElement[bool]]:
@@ -268,11 +280,11 @@ def _literal(limit: int) -> ColumnElement[int]:
 
 
 def read(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list[Any]:
-    """Return the rows of a statement that selects `queue.columns`. An undecodable row becomes `Unreadable`."""
+    """Return the rows of a statement on the queue's table. An undecodable row becomes `Unreadable`."""
     if (rows := _readable(conn, statement)) is not None:
         return rows
     ids = list(conn.scalars(statement.with_only_columns(queue.id)))
-    one = sa.select(*queue.columns)
+    one = sa.select(*statement.selected_columns)
     return [row for id_ in ids for row in _readable(conn, one.where(queue.id == id_)) or [Unreadable(id_)]]
 
 
