@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Dead, JobGroup, Signal
+from rowlock import App, Context, Dead, Drop, JobGroup, Signal
 from rowlock.errors import (
     ArgumentError,
     DatabaseUnavailable,
@@ -23,11 +23,14 @@ from rowlock.errors import (
     SignalTimeout,
     StepFailed,
 )
+from rowlock.features.batches import callbacks
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.retention import sql as retention
 from rowlock.features.steps import journal, runner, sql, waking
 from rowlock.model.settlement import State
+from rowlock.store import schema
+from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, assert_idempotent, context
 from support.databases import Database
 from support.live import Live
@@ -234,6 +237,10 @@ def test_misuse_makes_the_job_dead_at_once_and_says_why(shop: Shop, monkeypatch:
     def forgetful() -> int:
         return 1
 
+    @shop.job(keep_result="1h", dedupe_for="2h")
+    def brief() -> int:
+        return 1
+
     def bound(ctx: Context) -> None:
         with shop.engine.connect() as conn, shop.t.app.bind(conn):
             ctx.step("a", int)
@@ -252,6 +259,7 @@ def test_misuse_makes_the_job_dead_at_once_and_says_why(shop: Shop, monkeypatch:
         "timeout is 'soon'": lambda ctx: ctx.wait_signal("a", approval, timeout="soon"),
         "give a Signal": lambda ctx: ctx.wait_signal("a", "approval", timeout=1),
         "add keep_result": lambda ctx: ctx.child("a", forgetful.prepare()),
+        "at least as long": lambda ctx: ctx.children("a", [brief.using(key="k").prepare(), brief.prepare()]),
         "job.prepare": lambda ctx: ctx.child("a", forgetful),
         "or a debounce": lambda ctx: ctx.child("a", shop.day.using(key="k", debounce=1).prepare(1)),
         "wait for itself": lambda ctx: ctx.child("a", order.using(key=ctx.key).prepare("")),
@@ -451,6 +459,98 @@ def test_a_step_that_fails_at_once_is_not_saved_by_its_neighbour(shop: Shop, is_
 
     assert shop.run(id := order.enqueue().id) == "dead"
     assert set(shop.t.steps(id)) - {"first"} == {"b"}
+
+
+@only_logic
+def test_a_final_failure_in_a_task_group_is_not_retried(shop: Shop) -> None:  # contract: U5
+    async def work() -> None:
+        shop.calls.append("work")
+        raise Dead("no")
+
+    @shop.job()
+    async def order(ctx: Context, waits: bool) -> None:
+        async with asyncio.TaskGroup() as outer:
+
+            async def branch() -> None:
+                async with asyncio.TaskGroup() as inner:
+                    inner.create_task(ctx.await_signal("a", approval, timeout=0) if waits else ctx.astep("a", work))
+
+            outer.create_task(branch())
+
+    ids = [order.enqueue(waits).id for waits in (False, True)]
+    assert ([shop.run(id) for id in ids], shop.calls) == (["dead", "dead"], ["work"])
+    assert (shop.t.jobs.get(ids[1]).attempt, shop.t.steps(ids[1])["a"].status) == (1, "again")
+
+
+@pytest.mark.databases("postgresql", reason="U4: it needs a deferred constraint")
+def test_a_commit_that_is_refused_fails_its_step(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U4, U5
+    statements = (
+        "CREATE TEMPORARY TABLE seat (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+        "INSERT INTO seat VALUES (1), (1)",
+    )
+
+    def book(ctx: Context) -> None:
+        shop.calls.append("book")
+        for statement in statements:
+            ctx.connection.exec_driver_sql(statement)
+
+    async def abook(ctx: Context) -> None:
+        shop.calls.append("book")
+        for statement in statements:
+            await ctx.aconnection.exec_driver_sql(statement)
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        try:
+            ctx.transaction("book", book, ctx)
+        except StepFailed:
+            ctx.step("refund", shop.note, "refund")
+
+    @shop.job()
+    async def aorder(ctx: Context) -> None:
+        try:
+            await ctx.atransaction("book", abook, ctx)
+        except StepFailed:
+            await ctx.astep("refund", shop.note, "refund")
+
+    for job in (order, aorder):
+        shop.calls.clear()
+        assert (shop.run(job.enqueue().id, 2), shop.calls) == ("succeeded", ["book", "book", "refund"])
+
+    def commit_and_fail(transaction: HandlerTransaction) -> None:  # as one of Django's on_commit callbacks can
+        commit(transaction)
+        raise OSError
+
+    commit, statements = HandlerTransaction.commit, ()
+    monkeypatch.setattr(HandlerTransaction, "commit", commit_and_fail)
+    shop.calls.clear()
+    id = order.enqueue().id
+    shop.execute(f"UPDATE rowlock_job SET attempt = 1 WHERE id = {id}")
+    assert (shop.run(id, 2), shop.calls, shop.t.steps(id)["book"].status) == ("succeeded", ["book"], "done")
+
+
+def test_a_wait_that_a_deploy_removes_or_moves_no_longer_counts_as_waiting(shop: Shop) -> None:  # contract: U12, U14
+    t, names = shop.t, ["old"]
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        for name in names:
+            ctx.wait_signal(name, Signal[None](name), timeout="1d" if name == "old" else "1h")
+
+    def deploy(*new: str) -> dict[str, str]:
+        names[:] = new
+        t.jobs.run_now(id)
+        t.drain()
+        return {name: step.status for name, step in t.steps(id).items()}
+
+    shop.run(id := order.enqueue().id)
+    until = t.steps(id)["old"].until
+    t.advance(minutes=10)
+    assert deploy("new", "old") == {"old": "skipped", "new": "waiting"}
+    assert deploy("old") == {"old": "waiting", "new": "skipped"}
+    assert t.jobs.explain(id).facts["until"] == until
+    assert deploy() == {"old": "skipped", "new": "skipped"}
 
 
 @only_logic
@@ -695,6 +795,75 @@ def test_status_reports_parents_that_wait_for_each_other(shop: Shop) -> None:  #
     ]
 
 
+def test_status_checks_all_parents(shop: Shop) -> None:  # contract: U14
+    @shop.job()
+    def order(ctx: Context, other: str) -> None:
+        ctx.child("c", order.using(key=other).prepare(ctx.key) if other else shop.day.using(delay="1d").prepare(1))
+
+    older = [{"job_id": -n, "name": "c", "batch": -n} for n in range(1, 1_001)]
+    row = {"number": 1, "kind": "children", "status": "waiting", "value": "null"}
+    with shop.engine.begin() as conn:
+        conn.execute(schema.step.insert().values(started_at=shop.t.now, saved_at=shop.t.now, **row), older)
+    _, forgotten, cyclic = order.enqueue("").id, order.enqueue("").id, order.using(key="a").enqueue("b").id
+    shop.t.drain()
+    shop.execute(f"UPDATE rowlock_batch SET ended_at = created_at WHERE parent = {forgotten}")
+    shop.t.advance(minutes=2)
+    assert [each.job_id for each in shop.t.app.status().problems if each.kind == "stuck_wait"] == [cyclic, forgotten]
+
+
+def test_a_batch_that_can_not_end_does_not_hold_up_the_others(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: P3, U10
+    enqueue = callbacks._enqueue
+
+    def refuse(callback: Any, conn: sa.Connection, db: Any, ended: Any) -> Any:
+        if shop.broken:
+            conn.exec_driver_sql("INSERT INTO rowlock_batch (job) VALUES (NULL)")
+        return enqueue(callback, conn, db, ended)
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.child("c", shop.day.using(delay="1m").prepare(1))
+
+    monkeypatch.setattr(callbacks, "_enqueue", refuse)
+    shop.broken, first = {9}, order.enqueue().id
+    shop.t.drain()
+    with shop.t.app.batch(then=shop.day.prepare(3)) as batch:
+        shop.day.using(delay="1m", batch=batch).enqueue(2)
+    second = order.enqueue().id
+    shop.t.drain()
+    assert [shop.run(first), shop.run(second), "can't end" in caplog.text] == ["succeeded", "succeeded", True]
+    shop.broken = set()
+    shop.run(first)
+    assert sorted(shop.calls) == [1, 1, 2, 3]
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_replay_right_after_a_cancel_misses_no_child(shop: Shop, is_running: bool) -> None:  # contract: U11
+    t = shop.t
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.child("c", shop.day.using(delay="5m").prepare(1))
+
+    id = order.enqueue().id
+    t.drain()
+    [child] = (each.record.id for each in t.enqueued(shop.day))
+    t.jobs.cancel(id)
+    if is_running:  # its worker takes a while to stop it
+        claim = "state = 'running', attempt = 1, token = 't', claimed_by = 'w', claimed_at = created_at"
+        shop.execute(f"UPDATE rowlock_job SET {claim}, lease_expires_at = run_at WHERE id = {child}")
+        t.drain()
+    else:  # no worker has noticed the parent's cancel yet
+        t.jobs.cancel(child)
+    t.jobs.replay(id)
+    t.drain()
+    if is_running:
+        end = "state = 'cancelled', error_category = 'cancelled', finished_at = created_at, lease_expires_at = NULL"
+        shop.execute(f"UPDATE rowlock_job SET {end} WHERE id = {child}")
+    assert (shop.run(id, 2), shop.calls) == ("succeeded", [1])
+
+
 def test_a_replay_of_a_parent_replays_only_its_failed_children(shop: Shop) -> None:  # contract: U11
     @shop.job()
     def order(ctx: Context) -> None:
@@ -777,6 +946,99 @@ def test_steps_stay_in_their_tenants_schema(database: Database, engine: sa.Engin
     finally:
         with engine.begin() as conn:
             conn.exec_driver_sql("DROP SCHEMA IF EXISTS t7 CASCADE")
+
+
+# --- what has gone wrong in other systems -----------------------------------------------------------------------------
+
+
+@only_logic
+def test_a_failure_and_a_sleep_are_the_same_in_every_attempt(shop: Shop) -> None:  # contract: U5, U7
+    errors = set[tuple[type, str, str]]()
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        assert ctx.step("nothing", shop.calls.append, "nothing") is None
+        try:
+            ctx.step("ship", shop.fail, "ship")
+        except StepFailed as error:
+            errors.add((type(error), str(error), error.step))
+        ctx.sleep("past", shop.t.now - timedelta(days=1))
+        ctx.sleep("rest", shop.t.now + timedelta(minutes=15))
+
+    assert (shop.run(order.enqueue().id, 4), shop.calls, len(errors)) == ("succeeded", ["nothing", "ship", "ship"], 1)
+
+
+def test_odd_text_is_saved_or_refused_at_once(shop: Shop) -> None:  # contract: U2, U3
+    texts = ["a\0b", "\N{GRINNING FACE}", "\ud800"]
+
+    @shop.job()
+    def order(ctx: Context, n: int, as_name: bool) -> None:
+        value = ctx.step(texts[n] if as_name else "a", lambda: texts[n])
+        ctx.sleep("rest", 1)
+        shop.calls.append(value == texts[n])
+
+    ids = [order.enqueue(n, as_name).id for as_name in (False, True) for n in range(3)]
+    shop.run(ids[0], 2)
+    ends = [(each.state, each.attempt) for each in map(shop.t.jobs.get, ids)]
+    assert ends == [(state, 1) for state in ("succeeded", "succeeded", "dead", "dead", "succeeded", "dead")]
+    assert shop.calls == [True] * 3
+
+
+@only_logic
+def test_a_loop_takes_each_signal_of_a_burst_once_and_a_stale_attempt_takes_none(shop: Shop) -> None:  # contract: U8
+    number = Signal[int]("number")
+
+    @shop.job(keep_result="1h")
+    def order(ctx: Context) -> list[int]:
+        if not shop.calls:
+            shop.calls.append("stolen")
+            shop.execute("UPDATE rowlock_job SET token = 'other'")
+        return [ctx.wait_signal(f"w{n}", number, timeout="1d") for n in range(5)]
+
+    id = order.enqueue().id
+    with pytest.raises(ArgumentError, match="dedupe"):
+        order.signal(number, 9, id=id, dedupe="")
+    for burst in ((0, 1, 2), (3, 4)):
+        for n in burst:
+            order.signal(number, n, id=id)
+        shop.run(id)
+        shop.execute("UPDATE rowlock_job SET state = 'pending', lease_expires_at = NULL WHERE state = 'running'")
+        shop.run(id)
+    assert order.result(id) == [0, 1, 2, 3, 4]
+
+
+@only_logic
+def test_children_that_wait_drop_themselves_or_need_the_parents_lock(shop: Shop) -> None:  # contract: U7, U10
+    shop.t.app.limit("one", concurrency=1)
+
+    @shop.job(lock="one", limit="one")
+    def part(ctx: Context, waits: bool) -> Drop | None:
+        ctx.wait_signal("w", approval, timeout="1d") if waits else None
+        return None if waits else Drop()
+
+    @shop.job(lock="one", limit="one")
+    def order(ctx: Context) -> None:
+        ctx.children("c", [part.using(key="k").prepare(True), part.using(key="k").prepare(True), part.prepare(False)])
+
+    assert shop.run(id := order.enqueue().id) == "pending"
+    part.using(key="k").signal(approval, None)
+    assert shop.run(id) == "succeeded"
+
+
+@only_logic
+def test_a_parent_waits_for_a_replayed_child_and_a_restart_has_new_children(shop: Shop) -> None:  # contract: U11, U12
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.children("c", [shop.day.prepare(1), shop.day.using(delay="15m").prepare(2)])
+        raise Dead(str(shop.calls))
+
+    shop.broken, id = {1}, order.enqueue().id
+    shop.run(id)
+    shop.broken = set()
+    shop.t.jobs.replay(job="day")
+    assert (shop.run(id, 2), shop.t.steps(id)["c"].status, shop.calls) == ("dead", "done", [1, 2])
+    shop.t.jobs.replay(id, restart=True)
+    assert (shop.run(id, 3), shop.calls) == ("dead", [1, 2, 1, 2])
 
 
 # --- the test kit ---------------------------------------------------------------------------------------------------

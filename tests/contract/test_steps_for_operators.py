@@ -46,6 +46,11 @@ def test_steps_are_shown_and_signals_are_sent(
         assert "secret" in cli("jobs", "show", str(id), "--payload", "--json").out
         assert f"Parent {id}" in eve.text(f"/jobs/{id + 1}")
         assert "part" not in cli("jobs", "list", "--waiting").out
+        listed = eve.text("/jobs?waiting=yes")
+        assert f"/jobs/{id}" in ada.get("/jobs?waiting=yes").text
+        assert ("order" in listed, f"/jobs/{id + 1}" in ada.get("/jobs?waiting=yes").text) == (True, False)
+        assert "Waiting in a step yes" in ada.text("/change?action=cancel&state=pending&waiting=yes")
+        assert ada.get("/jobs?waiting=no").status_code == 400
 
         assert "did you mean review?" in cli("jobs", "signal", str(id), "reveiw", "7").sentence
         assert "doesn't fit" in cli("jobs", "signal", str(id), "review", '"7"').sentence

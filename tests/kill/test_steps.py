@@ -53,3 +53,21 @@ def test_a_job_that_is_killed_in_a_transaction_goes_on_there(
     assert module.order.wait_result(id, timeout=30) == [2, 4, 7, 1]
     assert len(kit.effects("first")) == 1
     assert Counter(each.job for each in module.app.jobs.list().items) == {"order": 1, "double": 2, "booked": 1}
+
+
+@pytest.mark.databases("sqlite", reason="U5: the timer doesn't depend on the database")
+def test_a_soft_timeout_counts_from_the_last_step(kill_kit: Callable[..., KillKit], dialect: str) -> None:
+    # contract: U5, U13
+    kit = kill_kit("""
+        @jobs.job(name="slow", max_attempts=1, timeout=60, soft_timeout=4, executor="process")
+        def slow(ctx: Context) -> None:
+            saved = ctx.step("first", lambda: time.sleep(0.5) or time.monotonic())
+            try:
+                time.sleep(100)
+            finally:
+                note("in time" if time.monotonic() - saved >= 4 else "early")
+    """)
+    id = kit.module.slow.enqueue().id
+    kit.start()
+    wait_until(lambda: kit.module.app.jobs.get(id).error_class == "rowlock.errors.SoftTimeout", what=kit.story)
+    assert kit.effects("in time")

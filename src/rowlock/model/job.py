@@ -65,6 +65,8 @@ Out = TypeVar("Out")
 class ResultCodec(Protocol):
     """Encodes and decodes the return values of one job."""
 
+    keep_ms: int
+
     def outcome_of(self, value: Any, max_bytes: int) -> Any:
         """Convert the handler's return value to an outcome."""
         ...

@@ -89,8 +89,8 @@ class StoreFeature:
         """Return conditions for rows that retention must keep, although they are older than `cutoff`."""
         return ()
 
-    def after_restart(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        """Delete what these jobs have done so far, in the transaction that replays them from their start."""
+    def after_replay(self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool) -> None:
+        """Update rows in the transaction that replays these jobs. With `restart`, delete what they have done so far."""
 
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
         """Update rows that refer to these jobs, in the transaction in which an operator has made them due."""

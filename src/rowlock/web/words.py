@@ -54,6 +54,7 @@ FIELDS = {
     "lock": "Lock",
     "worker": "Worker",
     "batch": "Batch",
+    "waiting": "Waiting in a step",
     "search": "Search",
     "search_payloads": "Search in arguments",
 }

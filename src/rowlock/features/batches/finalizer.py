@@ -13,6 +13,7 @@ from rowlock.model.batched import batched
 from rowlock.store.probes import Probe
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
+from rowlock.worker.monitoring.error_log import log
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -52,6 +53,7 @@ class BatchFinalizer(Service):
         self._settled: set[int] = set()
         self._soon: asyncio.TimerHandle | None = None
         self._check_at = 0.0
+        self._logged: set[int] = set()
 
     def check_soon(self, job_id: int) -> None:
         """Schedule a check of the batches of a job that has ended. Calls before that check are coalesced."""
@@ -97,6 +99,11 @@ class BatchFinalizer(Service):
         self._check_at = now + min(LONGEST_GAP_S, max(SHORTEST_GAP_S, IDLE_FACTOR * (now - begun)))
 
     def _announce(self, page: EndedPage) -> EndedPage:
+        for id, cause in page.refused:
+            if id not in self._logged:
+                self._logged.add(id)
+                message = "database %r: batch %d can't end, because a write was refused (%s); it will be tried again"
+                log.error(message, self.db.name, id, cause)
         for then in page.ended:
             self._events.enqueued(self._meter, then.job, self.db.name, [then.request], [then.enqueued])
         if queues := {*page.woken_queues, *(then.request.queue for then in page.ended)}:

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import InvalidState, NotFound
+from rowlock.errors import EnqueueValueError, InvalidState, NotFound
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.model.batched import batched
 from rowlock.model.batches import Batch
@@ -73,6 +74,8 @@ class EndedPage(NamedTuple):
     """Whether more batches may be ready."""
     woken_queues: Collection[str] = ()
     """The queues of the parents that were woken."""
+    refused: Collection[tuple[int, str]] = ()
+    """The batches whose end the database has refused, each with the error's class. They stay open."""
 
 
 class _Count(NamedTuple):
@@ -185,16 +188,36 @@ def end_ready(conn: Connection, db: SqlContext, after: int, row_format: BatchFor
     bound = f"SELECT id FROM {table} WHERE ended_at IS NULL AND id > :after ORDER BY id LIMIT 1 OFFSET {SCAN - 1}"
     last: int | None = conn.execute(text(bound), {"after": after}).scalar()
     ids = [row.id for row in fetch(conn, text(_READY), {"after": after, "last": last or MAX_ID})]
-    page, _ = _end_together(conn, db, ids, row_format)
+    page, _ = _end_all(conn, db, ids, row_format)
     return page._replace(next=ids[-1], is_full=True) if len(ids) == PAGE else page._replace(next=last or 0)
 
 
 def end_ready_of(conn: Connection, db: SqlContext, job_ids: Sequence[int], row_format: BatchFormat) -> EndedPage:
     """End those batches of these jobs whose jobs have all ended. `is_full` asks for another call with these jobs."""
     ids = [row.id for row in fetch(conn, uncached(_READY_OF.format(ids=db.dialect.in_ids(job_ids))))]
-    page, count = _end_together(conn, db, ids, row_format)
+    page, count = _end_all(conn, db, ids, row_format)
     # A batch that is still open may wait for a job that has ended meanwhile, and whose worker found the batch locked.
     return page._replace(is_full=count < len(ids))
+
+
+def _end_all(conn: Connection, db: SqlContext, ids: Sequence[int], row_format: BatchFormat) -> tuple[EndedPage, int]:
+    """`_end_together`, but a batch whose end is refused doesn't hold up the others."""
+    try:
+        return _end_together(conn, db, ids, row_format)
+    except (DBAPIError, EnqueueValueError) as error:
+        errors = db.dialect.errors
+        if isinstance(error, DBAPIError) and (errors.is_transient(error) or not errors.is_statement_fault(error)):
+            raise
+        if len(ids) == 1:  # the error's message may quote the callback's arguments
+            return EndedPage([], 0, refused=[(ids[0], type(error).__name__)]), 0
+    pages = [_end_all(conn, db, [id], row_format) for id in ids]
+    merged = EndedPage(
+        [each for page, _ in pages for each in page.ended],
+        0,
+        woken_queues={queue for page, _ in pages for queue in page.woken_queues},
+        refused=[each for page, _ in pages for each in page.refused],
+    )
+    return merged, sum(count for _, count in pages)
 
 
 def _end_together(

@@ -29,14 +29,14 @@ class KeptResult:
 
     def __init__(self, tp: Any, keep: timedelta, *, job: str, names: Mapping[str, Any]) -> None:
         self._wire: WireType[Any] = wire_type(tp, where=f"{job}: the result", localns=names)
-        self._keep_ms = whole_ms(keep)
+        self.keep_ms = whole_ms(keep)
 
     def outcome_of(self, value: Any, max_bytes: int) -> Any:
         """Wrap the handler's return value in an outcome. Raises `ResultError` if the value can't be stored."""
         if is_outcome(value):
             return value
         try:
-            return AckWith(result_attachment(self._wire.encode(value, max_bytes), self._keep_ms))
+            return AckWith(result_attachment(self._wire.encode(value, max_bytes), self.keep_ms))
         except EncodeError as error:
             raise ResultError(f"the handler's result can't be kept: {error}") from None
 

@@ -25,6 +25,7 @@ from rowlock.store.admin.replay import Replay
 from rowlock.store.admin.requeue import ChosenJob
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.enqueue import write_in_transaction
 from rowlock.store.types import Claimed, as_str, uncached
 
@@ -49,6 +50,10 @@ class Member(NamedTuple):
     category: str | None
     error_class: str | None
     result: str | None
+
+
+class StillCancelling(Exception):  # noqa: N818 - a state, not a bug
+    """The children can't be replayed yet, because the cancel of one is still under way."""
 
 
 def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, calls: Calls) -> Started:
@@ -98,7 +103,10 @@ def members(conn: Connection, batch: int) -> dict[int, Member]:
 
 
 def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, replay: Replay | None) -> None:
-    """Open the batch of a step again, and save that the parent waits. With `replay`, replay its failed jobs."""
+    """Open the batch of a step again, and save that the parent waits. With `replay`, replay its failed jobs.
+
+    Raises `LeaseLost` or `StillCancelling`.
+    """
     assert step.batch is not None
     with db.transaction(conn):
         conn.execute(schema.batch.update().where(schema.batch.c.id == step.batch).values(ended_at=None, waits_for=None))
@@ -111,6 +119,13 @@ def _replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) -
     member, dialect = schema.batch_job.c, db.dialect
     ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
+        # Read the requests first. A child that is no longer running afterwards is then among the failed ones.
+        asked = sorted(cancel_requested(conn, db, part))
+        if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.RUNNING))):
+            raise StillCancelling
         failed = dialect.select_jobs(f"id, job, {dialect.quoted('key')}", part, State.DEAD, State.CANCELLED)
+        wanted = {row.id for row in fetch(conn, uncached(failed))}
         rows = fetch(conn, uncached(f"{failed} {dialect.skip_locked()}"))
+        if wanted - {row.id for row in rows}:  # locked, for example while its own children are cancelled
+            raise StillCancelling
         replay.apply(conn, [ChosenJob(row.id, replay.names(row), row.key) for row in rows], {}, dry_run=False)

@@ -35,8 +35,8 @@ class StepsFeature(Feature):
         sql.delete_of(conn, db, job_ids)
 
     @override
-    def after_restart(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        sql.restart(conn, db, job_ids)
+    def after_replay(self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool) -> None:
+        (sql.restart if restart else sql.replay_children)(conn, db, job_ids)
 
     @override
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 MAX_SIGNALS = 100
 """The number of unread signals that are listed."""
-MAX_CHECKED = 1_000
-"""The number of blocked jobs, and of waiting parents, that `app.status()` checks."""
 GRACE = timedelta(minutes=1)
 """How long after its last child a parent may still wait, before that is reported."""
 
@@ -43,7 +41,7 @@ class StepInfo:
     kind: str
     """One of step, transaction, sleep, signal and children."""
     status: str
-    """One of done, failed, waiting and again. The last is a wait at which the job has ended."""
+    """One of done, failed, waiting, again (the job has ended at this wait) and skipped (it has gone on without it)."""
     started_at: datetime
     saved_at: datetime
     until: datetime | None
@@ -88,7 +86,8 @@ SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs
 
 def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSteps:
     """Return the steps of a job. Raises `NotFound`."""
-    if not 0 <= id <= MAX_ID or conn.execute(select(schema.job.c.id).where(schema.job.c.id == id)).first() is None:
+    job = schema.job.c
+    if not 0 <= id <= MAX_ID or (state := conn.scalar(select(job.state).where(job.id == id))) is None:
         raise no_record(db, id)
     columns = [each for each in _s if values or each is not _s.value]
     rows = fetch(conn, select(*columns).where(_s.job_id == id).order_by(_s.number, _s.name))
@@ -102,19 +101,21 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
     signals = fetch(conn, unread.order_by(_signal.id).limit(MAX_SIGNALS))
     parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
     return JobSteps(
-        tuple(_info(row, counts.get(row.batch, {}), values=values) for row in rows),
+        tuple(_info(row, state, counts.get(row.batch, {}), values=values) for row in rows),
         tuple(SignalInfo(row.name, row.sent_at, row.value if values else None) for row in signals),
         tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
     )
 
 
-def _info(row: Any, children: Mapping[str, int], *, values: bool) -> StepInfo:
+def _info(row: Any, job_state: str, children: Mapping[str, int], *, values: bool) -> StepInfo:
     is_call = row.kind not in {StepKind.SLEEP, StepKind.CHILDREN}
     has_value = values and is_call and row.status in {StepStatus.DONE, StepStatus.FAILED}
+    # An attempt that takes no further step writes nothing.
+    is_skipped = row.status == StepStatus.WAITING and job_state == State.SUCCEEDED
     return StepInfo(
         name=row.name,
         kind=row.kind,
-        status=row.status,
+        status=StepStatus.SKIPPED.value if is_skipped else row.status,
         started_at=row.started_at,
         saved_at=row.saved_at,
         until=row.until,
@@ -152,17 +153,21 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
 def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     """Report the pending parents that won't go on by themselves."""
     blocked = f"""
-SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) c
+SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.BLOCKED)}) c
   JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch
   JOIN rowlock_job p ON p.id = b.parent
  WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job ORDER BY p.id"""
-    oldest = f"""
+    # A parent can be stuck only if its batch has ended, or waits for another parent.
+    suspects = f"""
 SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
-  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT {MAX_CHECKED}) w
+  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) w
   JOIN rowlock_job p ON p.id = w.job_id LEFT JOIN rowlock_batch b ON b.id = w.batch
- WHERE p.state = 'pending' AND p.attempt = 0 ORDER BY p.id"""
-    if not (parents := fetch(conn, text(oldest))):
+ WHERE p.state = 'pending' AND p.attempt = 0 AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
+       SELECT 1 FROM rowlock_step c WHERE c.job_id = b.waits_for AND c.status = 'waiting' AND c.kind = 'children'))
+ ORDER BY p.id"""
+    if not fetch(conn, text(f"SELECT s.job_id FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1")):
         return
+    parents = fetch(conn, text(suspects))
     if found := fetch(conn, text(blocked)):
         advice = "Deploy code that can run the child, then replay it. Or purge it, which counts as its failure."
         yield _problem(db, found, "for a blocked child", advice, ("explain", found[0].child))
@@ -170,7 +175,7 @@ SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
         advice = "A child has the key of a job that waits for it. Cancel one of these jobs."
         yield _problem(db, found, "in a cycle", advice, ("show", found[0].id))
     now, from_db = database_now(conn, db), db.dialect.from_db
-    # Skip jobs that are due sooner. A deploy may have removed their step, and they wait for something else.
+    # A job that is due sooner has been woken, and may have snoozed outside of its steps.
     asleep = [row for row in parents if (from_db(row.run_at) or now) - now > timedelta(days=366)]
     if found := [row for row in asleep if row.batch is None or now - (from_db(row.ended_at) or now) > GRACE]:
         advice = "Check that a worker is running. If one is, make the job due."

@@ -52,6 +52,8 @@ class Journal:
         """Whether this attempt has saved a step."""
         self.open_batches: set[int] = set()
         self._steps: dict[str, Checkpoint] | None = None
+        self._unreached: dict[str, Checkpoint] = {}
+        """The saved waits that are in progress, and that this attempt hasn't come to."""
         self._bytes = self._begun = 0
         self._in_doubt = False
 
@@ -70,12 +72,15 @@ class Journal:
         caught = list(self.failures)  # the handler hasn't seen those that parallel steps add from now on
         steps = yield from self._load()
         saved = steps.get(name)
+        self._unreached.pop(name, None)
         if saved is not None and saved.kind is not kind and not {saved.kind, kind} <= _CALLS:
             raise StepError(f"step {name!r} is saved as a {saved.kind}, and is now a {kind}; give it another name")
         if saved is None and len(steps) >= MAX_STEPS:
             raise StepError(f"step {name!r}: a job has at most {MAX_STEPS:,} steps; go on in another job")
         if saved is None or saved.status not in {StepStatus.DONE, StepStatus.FAILED}:
             yield from self._go_on(caught)
+        if saved is not None and saved.status is StepStatus.SKIPPED:
+            yield from self.save(saved := saved._replace(status=StepStatus.WAITING))
         return saved
 
     def _load(self) -> Operation[dict[str, Checkpoint]]:
@@ -86,6 +91,8 @@ class Journal:
             )
             if in_doubt and saved.steps != self._steps:  # the write was committed
                 self._checkpointed()
+            if self._steps is None:
+                self._unreached = {name: it for name, it in saved.steps.items() if it.status is StepStatus.WAITING}
             if self._steps is None or in_doubt:  # otherwise a parallel step has loaded them meanwhile
                 self._steps, self.open_batches, self._in_doubt = saved.steps, saved.open_batches, False
                 self._bytes = sum(len(step.value.encode()) for step in saved.steps.values())
@@ -103,6 +110,9 @@ class Journal:
         # Crash suspects run one at a time. Without leaving, long jobs would also resume one at a time.
         if context.stopping or (self.has_checkpoint and self.record.suspect):
             self.leave(Snooze(timedelta(0)))
+        for wait in list(self._unreached.values()):  # a deploy has removed it, or has put this step before it
+            yield from self.save(wait._replace(status=StepStatus.SKIPPED))
+            self._unreached.pop(wait.name, None)
 
     def save(self, step: Checkpoint) -> Operation[None]:
         """Commit a checkpoint. Raises `LeaseLost`."""
@@ -114,7 +124,7 @@ class Journal:
         assert self._steps is not None
         before, self._steps[step.name] = self._steps.get(step.name), step
         self._bytes += len(step.value.encode()) - (0 if before is None else len(before.value.encode()))
-        if step.status is not StepStatus.AGAIN:
+        if step.is_progress:
             self._checkpointed()
 
     def _checkpointed(self) -> None:

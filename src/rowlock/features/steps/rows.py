@@ -35,6 +35,8 @@ class StepStatus(StrEnum):
     WAITING = "waiting"
     AGAIN = "again"
     """The job has ended at this wait. After a replay, the wait starts again."""
+    SKIPPED = "skipped"
+    """The job has gone on without this wait, after a deploy. If it comes to the wait, that goes on as it was."""
 
 
 class Child(msgspec.Struct, array_like=True, gc=False):
@@ -92,6 +94,11 @@ class Checkpoint(NamedTuple):
     """When a sleep ends, or a wait for a signal times out."""
     batch: int | None = None
 
+    @property
+    def is_progress(self) -> bool:
+        """Whether saving this row restarts the job's attempts and its timeout."""
+        return self.status not in {StepStatus.AGAIN, StepStatus.SKIPPED}
+
 
 def _decode(row: Any) -> Checkpoint:
     kind, status = StepKind(row.kind), StepStatus(row.status)
@@ -102,7 +109,7 @@ def _decode(row: Any) -> Checkpoint:
             raise ValueError("children need a batch")
     elif status is StepStatus.FAILED:
         msgspec.json.decode(row.value, type=str)
-    elif status is StepStatus.WAITING and row.until is None:
+    elif status in {StepStatus.WAITING, StepStatus.SKIPPED} and row.until is None:
         raise ValueError("a wait needs an end")
     return Checkpoint(
         row.name, kind, status, row.value, row.number, row.started_at, row.signal_name, row.until, row.batch

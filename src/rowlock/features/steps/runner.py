@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 from sqlalchemy.exc import DBAPIError
 
@@ -48,6 +48,13 @@ RETRY_S = 0.25
 WHAT = "a step"
 
 _inside: ContextVar[StepRunner | None] = ContextVar("rowlock_step", default=None)
+
+
+class _NotCommitted(Exception):  # noqa: N818 - it never leaves this module
+    """Carries the error of a commit out of its transaction's block."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
 
 
 class StepRunner:
@@ -99,13 +106,18 @@ class StepRunner:
             codec = _codec_of(name, function, is_async=False)
             if (step := self._run(partial(self._journal.find, name, StepKind.TRANSACTION))) is None:
                 step = self._journal.new(name, StepKind.TRANSACTION, StepStatus.DONE)
-                with ExitStack() as stack:
-                    transaction = self._retrying(lambda: stack.enter_context(self._running.handlers.open(None)))
-                    with self._calling(step, transaction):
-                        value = _unless_outcome(function(*args, **kwargs))
-                        transaction.finish()
-                    step = self._with_result(step, codec, value)
-                    self._commit(transaction, step)
+                try:
+                    with ExitStack() as stack:
+                        transaction = self._retrying(lambda: stack.enter_context(self._running.handlers.open(None)))
+                        with self._calling(step, transaction):
+                            value = _unless_outcome(function(*args, **kwargs))
+                            transaction.finish()
+                        step = self._with_result(step, codec, value)
+                        self._commit(transaction, step)
+                except _NotCommitted as failed:
+                    if self._run(partial(self._journal.find, name, StepKind.TRANSACTION)) is None:
+                        self._fail(step, failed.error)
+                    self._journal.leave(failed.error)
             return result_of(step, codec)
 
     async def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -116,17 +128,22 @@ class StepRunner:
             codec = _codec_of(name, function, is_async=True)
             if (step := await self._arun(partial(self._journal.find, name, StepKind.TRANSACTION))) is None:
                 step = self._journal.new(name, StepKind.TRANSACTION, StepStatus.DONE)
-                async with AsyncExitStack() as stack:
-                    transaction = await self._aretrying(
-                        lambda: stack.enter_async_context(self._running.handlers.aopen(None, FIRST_TIMEOUT_S))
-                    )
-                    conn = transaction.aconnection
-                    assert conn is not None
-                    with self._calling(step, transaction):
-                        value = _unless_outcome(await _awaited(function(*args, **kwargs)))
-                        await conn.run_sync(lambda _: transaction.finish())
-                    step = done = self._with_result(step, codec, value)
-                    await conn.run_sync(lambda _: self._commit(transaction, done))
+                try:
+                    async with AsyncExitStack() as stack:
+                        transaction = await self._aretrying(
+                            lambda: stack.enter_async_context(self._running.handlers.aopen(None, FIRST_TIMEOUT_S))
+                        )
+                        conn = transaction.aconnection
+                        assert conn is not None
+                        with self._calling(step, transaction):
+                            value = _unless_outcome(await _awaited(function(*args, **kwargs)))
+                            await conn.run_sync(lambda _: transaction.finish())
+                        step = done = self._with_result(step, codec, value)
+                        await conn.run_sync(lambda _: self._commit(transaction, done))
+                except _NotCommitted as failed:
+                    if await self._arun(partial(self._journal.find, name, StepKind.TRANSACTION)) is None:
+                        self._fail(step, failed.error)
+                    self._journal.leave(failed.error)
             return result_of(step, codec)
 
     def wait(self, name: str, wait: Wait) -> Any:
@@ -194,16 +211,19 @@ class StepRunner:
             self._running.join(transaction)
         try:
             yield
-        except Exception as error:
-            if not is_outcome(error):
-                error.add_note(f"in step {step.name!r}")
-            if not self._is_final(error) or (transaction is not None and transaction.aborted_by_outage(error)):
-                self._journal.leave(error)
-            reason = error.reason if isinstance(error, Dead) else safe_summary(error)
-            raise self._journal.fail(step, ": ".join(filter(None, (error_class(error), reason)))) from error
+        except Exception as error:  # noqa: BLE001 - raised again
+            self._fail(step, error, is_outage=transaction is not None and transaction.aborted_by_outage(error))
         finally:
             if transaction is not None:
                 self._running.join(None)
+
+    def _fail(self, step: Checkpoint, error: Exception, *, is_outage: bool = False) -> NoReturn:
+        if not is_outcome(error):
+            error.add_note(f"in step {step.name!r}")
+        if is_outage or not self._is_final(error):
+            self._journal.leave(error)
+        reason = error.reason if isinstance(error, Dead) else safe_summary(error)
+        raise self._journal.fail(step, ": ".join(filter(None, (error_class(error), reason)))) from error
 
     def _is_final(self, error: Exception) -> bool:
         if is_outcome(error):
@@ -226,9 +246,18 @@ class StepRunner:
         return step._replace(value=encoded)
 
     def _commit(self, transaction: HandlerTransaction, step: Checkpoint) -> None:
-        """Commit a function's writes with its checkpoint. After an error, only the next attempt knows the outcome."""
-        transaction.run(sql.save, self._running.record, step)
-        transaction.commit()
+        """Commit a function's writes with its checkpoint.
+
+        After `_NotCommitted`, read the step again. The error may have come after the commit, from one of its callbacks.
+        """
+        try:
+            transaction.run(sql.save, self._running.record, step)
+            transaction.commit()
+        except Exception as error:
+            if isinstance(error, LeaseLost) or transaction.aborted_by_outage(error):
+                raise
+            self._journal.doubt()
+            raise _NotCommitted(error) from None
         self._journal.saved(step)
 
     # --- outages --------------------------------------------------------------------------------------------
@@ -269,6 +298,7 @@ class StepRunner:
         """Return or raise the attempt's result, given what the handler returned or raised."""
         self._has_ended = True
         _raise_interruption(error)
+        error = _failure_in(error) or error
         for step in self._ended_waits(value, error):
             self._run(partial(self._journal.save, step))
         return self._result(value, error)
@@ -277,6 +307,7 @@ class StepRunner:
         """`end` for async code. It first lets parallel steps finish."""
         self._has_ended = True  # first, or a parallel branch's next step would save the failure as caught
         _raise_interruption(error)
+        error = _failure_in(error) or error
         while self._active:
             self._idle = asyncio.Event()
             await self._idle.wait()
@@ -329,6 +360,14 @@ def _unless_outcome(value: Any) -> Any:
     if is_outcome(value):
         raise value
     return value
+
+
+def _failure_in(error: BaseException | None) -> StepFailed | None:
+    """Return the first `StepFailed` in an exception group, such as a `TaskGroup` raises. A group would be retried."""
+    if isinstance(error, BaseExceptionGroup):
+        members = cast("BaseExceptionGroup[BaseException]", error).exceptions
+        return next(filter(None, map(_failure_in, members)), None)
+    return error if isinstance(error, StepFailed) else None
 
 
 def _raise_interruption(error: BaseException | None) -> None:

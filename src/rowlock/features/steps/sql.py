@@ -82,7 +82,7 @@ def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) ->
         "started_at": to_db(step.started_at),
         "saved_at": to_db(db.clock.host_now()),
     }
-    fence = _fence(record, _UNCHANGED if step.status is StepStatus.AGAIN else _RESTART)
+    fence = _fence(record, _RESTART if step.is_progress else _UNCHANGED)
     if not db.dialect.fenced_upsert(conn, db, fence, schema.step.name, ("job_id", "name"), row):
         raise _lost(record)
 
@@ -157,9 +157,25 @@ def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     """Delete the steps and signals of these replayed jobs, and make those due that were cancelled during a wait."""
     waiting = select(_s.job_id).where(_s.job_id.in_(ids), _s.status == StepStatus.WAITING.value)
     if found := conn.execute(waiting).scalars().all():
-        statement = db.dialect.update_jobs("run_at = :now", sorted(set(found)), State.PENDING)
-        conn.execute(uncached(statement), {"now": db.dialect.to_db(database_now(conn, db))})
+        _make_due(conn, db, found)
     delete_of(conn, db, ids)
+
+
+def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Let these replayed jobs replay their failed children, even if no worker had noticed their cancel yet."""
+    member, job = schema.batch_job.c, schema.job.c
+    failed = select(member.job_id).where(
+        member.batch == _s.batch, job.id == member.job_id, job.state.in_([State.DEAD.value, State.CANCELLED.value])
+    )
+    waiting = [_s.kind == StepKind.CHILDREN.value, _s.status == StepStatus.WAITING.value]
+    if found := conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), *waiting, failed.exists())).all():
+        conn.execute(schema.step.update().where(_s.job_id.in_(found), *waiting).values(status=StepStatus.AGAIN.value))
+        _make_due(conn, db, found)
+
+
+def _make_due(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    statement = db.dialect.update_jobs("run_at = :now", sorted(set(ids)), State.PENDING)
+    conn.execute(uncached(statement), {"now": db.dialect.to_db(database_now(conn, db))})
 
 
 def delete_of(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:

@@ -31,6 +31,8 @@ from rowlock.store.payload_schemas import save_for_enqueue
 from rowlock.worker.registry import KnownVersions
 
 MAX_CHILDREN = 100_000
+CANCEL_POLL = timedelta(seconds=2)
+"""How often a replayed parent checks whether its cancelled children have stopped."""
 _UNFINISHED = {State.PENDING, State.RUNNING, State.BLOCKED}
 _OVER = {StepStatus.DONE, StepStatus.FAILED}
 
@@ -199,6 +201,12 @@ class Waiting:
             if call.request.batch is not None or call.request.debounce_ms:
                 raise ArgumentError(f"child {call.job.name!r} can't have a batch or a debounce")
             call.request.check_expiry(call.job.name, now)
+            kept = call.job._kept_result
+            if call.request.key is not None and kept is not None and kept.keep_ms < call.job.dedupe_ms:
+                raise ArgumentError(
+                    f"the key of child {call.job.name!r} could find a job whose result is deleted; make keep_result "
+                    f"at least as long as dedupe_for"
+                )
         for call in {(call.job, call.options.get("schema")): call for call in calls}.values():
             job = call.job
             if of_call(databases, call).name != self._db.name:
@@ -208,7 +216,10 @@ class Waiting:
 
     def _wait_again(self, step: Checkpoint, replay: Replay | None) -> Operation[None]:
         journal, waiting = self._journal, step._replace(status=StepStatus.WAITING)
-        yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
+        try:
+            yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
+        except children.StillCancelling:
+            self._leave(CANCEL_POLL)
         journal.saved(waiting)
         self._leave(MAX_DELAY)
 

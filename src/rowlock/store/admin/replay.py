@@ -73,9 +73,9 @@ class Replay(RunAgain):
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         made = Requeue(self.db, f"{_RESET_ATTEMPTS}, {_FORGET_CANCEL}", held, dry_run=dry_run).run(conn, rows)
-        if self._restart and made.ids and not dry_run:
+        if made.ids and not dry_run:
             for feature in self.db.features:
-                feature.after_restart(conn, self.db, made.ids)
+                feature.after_replay(conn, self.db, made.ids, restart=self._restart)
         return made
 
 

@@ -12,7 +12,7 @@ from rowlock.web.page import PageContext
 PAGE = 50
 """The maximum number of rows of a list."""
 _NAMES = ("job", "queue", "key", "lock", "worker")
-_FILTERS = ("state", *_NAMES, "category", "error", "older_than", "since", "batch", "search")
+_FILTERS = ("state", *_NAMES, "category", "error", "older_than", "since", "batch", "waiting", "search")
 
 
 def job_filter(page: PageContext) -> JobFilter:
@@ -21,6 +21,8 @@ def job_filter(page: PageContext) -> JobFilter:
     given: dict[str, object] = {name: value for name, value in values.items() if value}
     if "batch" in given:
         given["batch"] = whole_number(page.param("batch"))
+    if given.get("waiting", "yes") != "yes":
+        raise HTTPException(400, 'The filter "waiting" can only be "yes".')
     if "lock" in given and not page.access.payloads:
         raise HTTPException(403, f"{page.access.name} may not see locks, and so can't filter by them.")
     if "search" in given and not page.access.payloads:

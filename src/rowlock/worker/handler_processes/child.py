@@ -119,7 +119,9 @@ class Handlers:
         run = partial(context._run, handler, value)  # noqa: SLF001
         context._set_arguments(value)  # noqa: SLF001
         seconds = job.soft_timeout.total_seconds() if job.soft_timeout else 0.0
-        with interrupt_after(seconds, lambda: SoftTimeout(f"the handler exceeded its soft timeout of {seconds:g} s")):
+        error = partial(SoftTimeout, f"the handler exceeded its soft timeout of {seconds:g} s")
+        with interrupt_after(seconds, error) as restart:
+            here.restart_soft_timeout = restart
             answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
         if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
@@ -168,6 +170,7 @@ class _ProcessAttempt:
         self._job = job
         self._context = context
         self._tell_worker = on_checkpoint
+        self.restart_soft_timeout: Callable[[], None] = lambda: None
         self._opening = threading.Lock()
         context._allow_steps(self._open_steps)  # noqa: SLF001
 
@@ -193,6 +196,7 @@ class _ProcessAttempt:
     def _on_checkpoint(self) -> None:
         now = self._app.databases[self.database].clock.host_now()
         self._context._restart(now + timedelta(milliseconds=self.record.timeout_ms))  # noqa: SLF001
+        self.restart_soft_timeout()
         self._tell_worker()
 
 
