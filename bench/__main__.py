@@ -63,12 +63,14 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--keep", action="store_true", help="keep the database of the pages part, or reuse a kept one")
     parser.add_argument("--database", action="append", choices=KINDS)
     parser.add_argument("--rounds", type=int, help="of all contenders in turn: 3; the medians count")
-    parser.add_argument("--singles", type=int, help="polls of the idle part, enqueues of the notify part: 1,000")
+    parser.add_argument(
+        "--singles", type=int, help="polls of the idle part, enqueues of the notify part: 1,000; fewer shorten steps"
+    )
     parser.add_argument("--many", type=int, help="jobs of one batch in the schedules and snapshot parts: 10,000")
     parser.add_argument(
         "--history",
         type=int,
-        help="finished jobs for memory: 1,000,000; the pages part has five times as many on a server",
+        help="finished jobs for memory: 1,000,000; the pages part has five times as many on a server, steps a tenth",
     )
     parser.add_argument("--out", type=Path, default=Path("bench-results.jsonl"))
     options = parser.parse_args(arguments)
@@ -155,7 +157,8 @@ def _schedules(here: Place, options: argparse.Namespace, results: Results) -> No
 def _steps(here: Place, options: argparse.Namespace, results: Results) -> None:
     for library in steps.available(here):
         if not results.has(here.kind, "steps", {"library": library}):
-            cost = steps.measure(here.kind, library, options.singles, options.rounds)
+            scale = min(1, options.singles / 1_000)
+            cost = steps.measure(here.kind, library, scale, options.rounds, options.history // 10)
             text = "   ".join(f"{figure} {value:,.2f}" for figure, value in cost.items())
             results.add(here.kind, "steps", {"library": library}, cost, f"{library:<9}{text}")
 

@@ -1,6 +1,7 @@
-"""What a step and a child job cost, beside DBOS if it is installed and the database is PostgreSQL.
+"""What steps, children and signals cost, beside DBOS if it is installed and the database is PostgreSQL.
 
-Each figure is the difference between a long and a short parent, so that the parent's own cost drops out.
+Each figure is the difference between long and short parents, so that a parent's own cost drops out. An idle worker's
+use in that time is subtracted. The worker runs in this process.
 """
 
 from __future__ import annotations
@@ -10,20 +11,55 @@ import importlib.util
 import statistics
 import threading
 import time
-from collections.abc import Callable, Generator
-from contextlib import closing, contextmanager
-from typing import Any
+from collections import Counter
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest.mock import patch
 
-from bench.places import Place, place
-from rowlock import App, Context
+import sqlalchemy as sa
+from sqlalchemy.pool import PoolProxiedConnection, _ConnectionFairy  # pyright: ignore[reportPrivateUsage]
 
-KINDS = ("step", "child")
-FEW = 5
-MANY = 300
+from bench.drain import cpu_s
+from bench.places import Place, place, settle_down
+from rowlock import App, Context, Signal
+from rowlock.store import schema
+
 TIMEOUT_S = 600
+IDLE_S = 10
+"""The time for which an idle worker is measured. It covers two scans for cancelled parents."""
 
-Start = Callable[[str, int], object]
-"""Starts a parent with this kind and number of steps."""
+
+class Case(NamedTuple):
+    """`jobs` parents at a time, with `few` steps of one kind each, and then with `more` further ones."""
+
+    jobs: int
+    few: int
+    more: int
+
+
+CASES = {
+    "step": Case(1, 5, 300),
+    "fan_out": Case(1, 5, 100),  # children that are enqueued together
+    "child": Case(1, 1, 6),  # one child after another
+    "signal": Case(30, 0, 1),
+}
+
+
+class Library(NamedTuple):
+    """`start` gets a case's name and a number of steps, and returns the parent's id. `signal` gets that id."""
+
+    start: Callable[[str, int], Any]
+    signal: Callable[[Any], object]
+
+
+class Usage(NamedTuple):
+    """Counters. `cpu_ms` is that of this process, and of the backends of a local PostgreSQL."""
+
+    ms: float
+    statements: float
+    cpu_ms: float
 
 
 def available(here: Place) -> list[str]:
@@ -31,26 +67,116 @@ def available(here: Place) -> list[str]:
     return ["rowlock", "dbos"] if here.kind == "postgresql" and importlib.util.find_spec("dbos") else ["rowlock"]
 
 
-def measure(database: str, library: str, number: int, rounds: int) -> dict[str, float]:
-    """Return the median milliseconds, and those of this process's CPU, for each further step and child."""
+def measure(database: str, library: str, scale: float, rounds: int, waiting: int) -> dict[str, float]:
+    """Return the medians of each case's `Usage` for one step. A `scale` below 1 shortens everything.
+
+    For Rowlock, also return an idle worker's CPU time a second, without and with `waiting` jobs that wait.
+    """
     ended = threading.Semaphore(0)
     figures: dict[str, float] = {}
-    number = min(number, MANY)
-    with place(database, "_steps") as here, {"rowlock": _rowlock, "dbos": _dbos}[library](here, ended.release) as start:
+    with (
+        place(database, "_steps") as here,
+        _metered(here) as read,
+        {"rowlock": _rowlock, "dbos": _dbos}[library](here, ended.release) as program,
+    ):
 
-        def run(kind: str, count: int) -> tuple[float, float]:
-            wall, cpu = time.perf_counter(), time.process_time()
-            start(kind, count)
-            if not ended.acquire(timeout=TIMEOUT_S):
+        def run(name: str, jobs: int, count: int) -> Usage:
+            before, ids = read(), [program.start(name, count) for _ in range(jobs)]
+            if name == "signal":
+                time.sleep(scale)  # until they all wait
+                for id in ids * count:
+                    program.signal(id)
+            if not all(ended.acquire(timeout=TIMEOUT_S) for _ in ids):
                 raise TimeoutError(f"{library}: a parent didn't end")
-            return time.perf_counter() - wall, time.process_time() - cpu
+            time.sleep(0.2 * scale)  # until they are settled
+            return _difference(read(), before)
 
-        for kind in KINDS:
-            run(kind, FEW)
-            pairs = [(run(kind, FEW), run(kind, FEW + number)) for _ in range(rounds)]
-            for at, name in enumerate((f"{kind}_ms", f"{kind}_cpu_ms")):
-                figures[name] = statistics.median(long[at] - short[at] for short, long in pairs) * 1000 / number
+        def idle_ms() -> Usage:
+            before = read()
+            time.sleep(IDLE_S * scale)
+            used = _difference(read(), before)
+            return Usage(*(each / used.ms for each in used))
+
+        for name in CASES:
+            run(name, 2, 1)
+        idle = idle_ms()
+        for name, case in CASES.items():
+            jobs, few, more = max(1, round(case.jobs * scale)), case.few, max(1, round(case.more * scale))
+            extra = [_difference(run(name, jobs, few + more), run(name, jobs, few)) for _ in range(rounds)]
+            net = [(it.ms, it.statements - idle.statements * it.ms, it.cpu_ms - idle.cpu_ms * it.ms) for it in extra]
+            for figure, values in zip(Usage._fields, zip(*net, strict=True), strict=True):
+                figures[f"{name}_{figure}"] = statistics.median(values) / jobs / more
+        if library == "rowlock":  # in DBOS, each waiting job has a thread
+            _add_waiting_jobs(here, waiting)
+            time.sleep(scale)
+            full = idle_ms()
+            figures |= {"idle_cpu_ms_per_s": 1000 * idle.cpu_ms, "waiting_cpu_ms_per_s": 1000 * full.cpu_ms}
+            figures |= {"waiting_jobs": waiting, "waiting_ratio": full.cpu_ms / idle.cpu_ms}
     return figures
+
+
+def _difference(first: Usage, second: Usage) -> Usage:
+    return Usage(*(a - b for a, b in zip(first, second, strict=True)))
+
+
+# --- counting -----------------------------------------------------------------------------------------------------
+
+SENT: Counter[str] = Counter()
+"""How often each statement was sent, except those that begin or end a transaction."""
+
+
+class _CountingCursor:
+    """A driver's cursor. With a listener instead, Rowlock would send all statements through SQLAlchemy."""
+
+    def __init__(self, cursor: Any) -> None:
+        self._wrapped = cursor
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wrapped, name)
+
+    def execute(self, statement: str, *arguments: Any, **options: Any) -> Any:
+        if not statement.startswith(("BEGIN", "COMMIT", "ROLLBACK")):
+            SENT[statement] += 1
+        return self._wrapped.execute(statement, *arguments, **options)
+
+    def executemany(self, statement: str, rows: Sequence[Any], **options: Any) -> Any:
+        SENT[statement] += len(rows)
+        return self._wrapped.executemany(statement, rows, **options)
+
+
+@contextmanager
+def _metered(here: Place) -> Generator[Callable[[], Usage]]:
+    """Count what this process and its server use. Both libraries get their connections from SQLAlchemy's pools."""
+    backends: dict[int, float] = {}
+    original = _ConnectionFairy.cursor
+
+    def cursor(connection: PoolProxiedConnection, *arguments: Any, **options: Any) -> Any:
+        return _CountingCursor(original(connection, *arguments, **options))  # pyright: ignore[reportArgumentType]
+
+    with ExitStack() as stack:
+        engine = here.engine()
+        stack.callback(engine.dispose)
+        own: Any = stack.enter_context(engine.connect()).connection.driver_connection
+        stack.enter_context(patch.object(_ConnectionFairy, "cursor", cursor))
+
+        def read() -> Usage:
+            others = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+            pids: list[int] = [pid for (pid,) in own.execute(others)] if here.kind == "postgresql" else []
+            backends.update({pid: used for pid in pids if _is_postgres(pid) and (used := cpu_s(pid))})
+            cpu = time.process_time() + sum(backends.values())
+            return Usage(1000 * time.perf_counter(), sum(list(SENT.values())), 1000 * cpu)
+
+        yield read
+
+
+def _is_postgres(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text().startswith("postgres")
+    except OSError:
+        return False
+
+
+# --- the programs -------------------------------------------------------------------------------------------------
 
 
 def _same(n: int) -> int:
@@ -58,45 +184,88 @@ def _same(n: int) -> int:
 
 
 @contextmanager
-def _rowlock(here: Place, end: Callable[[], None]) -> Generator[Start]:
+def _rowlock(here: Place, end: Callable[[], None]) -> Generator[Library]:
     with closing(App(here.url, max_attempts=1, timeout=TIMEOUT_S)) as app:
-        child = app.job(name="child", keep_result="1h")(_same)
+        child, go = app.job(name="child", keep_result="1h")(_same), Signal[int]("go")
 
         @app.job(name="parent")
-        def parent(ctx: Context, kind: str, count: int) -> None:
-            if kind == "child":
+        def parent(ctx: Context, case: str, count: int) -> None:
+            if case == "fan_out":
                 ctx.children("children", [child.prepare(n) for n in range(count)])
-            else:
-                for n in range(count):
+            for n in range(count):
+                if case == "step":
                     ctx.step(str(n), _same, n)
+                elif case == "child":
+                    ctx.child(str(n), child.prepare(n))
+                elif case == "signal":
+                    ctx.wait_signal(str(n), go, timeout="1h")
             end()
 
         app.migrate()
         with app.worker_thread():
-            yield parent.enqueue
+            yield Library(lambda case, count: parent.enqueue(case, count).id, lambda to: parent.signal(go, 1, id=to))
 
 
 @contextmanager
-def _dbos(here: Place, end: Callable[[], None]) -> Generator[Start]:
+def _dbos(here: Place, end: Callable[[], None]) -> Generator[Library]:
     dbos: Any = importlib.import_module("dbos").DBOS
     dbos(config={"name": "bench", "system_database_url": here.url, "log_level": "ERROR"})
 
     def child(n: int) -> int:
         return n
 
-    def parent(kind: str, count: int) -> None:
-        if kind == "child":
+    def parent(case: str, count: int) -> None:
+        if case == "fan_out":
             for handle in [queue.enqueue(child_workflow, n) for n in range(count)]:
                 handle.get_result()
-        else:
-            for n in range(count):
+        for n in range(count):
+            if case == "step":
                 step(n)
+            elif case == "child":
+                queue.enqueue(child_workflow, n).get_result()
+            elif case == "signal":
+                dbos.recv("go", 3600)
         end()
 
     step, child_workflow, parent_workflow = dbos.step()(_same), dbos.workflow()(child), dbos.workflow()(parent)
     dbos.launch()
     try:
         queue = dbos.register_queue("children")
-        yield lambda kind, count: dbos.start_workflow(parent_workflow, kind, count)
+        yield Library(
+            lambda case, count: dbos.start_workflow(parent_workflow, case, count).workflow_id,
+            lambda to: dbos.send(to, 1, "go"),
+        )
     finally:
         dbos.destroy(destroy_registry=True)
+
+
+def _add_waiting_jobs(here: Place, count: int) -> None:
+    """Write jobs as their waits leave them. A third each sleeps, waits for a signal, and waits for one shared child."""
+    with closing(App(here.url, max_attempts=1, timeout=TIMEOUT_S)) as app:
+        later = app.job(name="child")(_same).using(delay="1d")
+        child = later.enqueue(0).id
+        later.enqueue_many(range(count))
+    job, batch = schema.job.c, schema.batch.c
+
+    def copy(table: sa.Table, where: sa.ColumnElement[bool], **values: Any) -> sa.Insert:
+        columns = [each if isinstance(each, sa.ColumnElement) else sa.literal(each) for each in values.values()]  # pyright: ignore[reportUnknownVariableType]
+        return table.insert().from_select(list(values), sa.select(*columns).where(where))  # pyright: ignore[reportUnknownArgumentType]
+
+    sleeps, signals, parents = ((job.id > child) & (job.id % 3 == rest) for rest in range(3))
+    step = {"job_id": job.id, "name": "wait", "number": 1, "status": "waiting"}
+    step |= {"started_at": job.created_at, "saved_at": job.created_at}
+    children = f'{{"jobs":["child"],"children":[[{child},0]],"failed":{{}}}}'
+    engine = here.engine()
+    with engine.connect() as conn:
+        for statement in (
+            copy(schema.batch, parents, job=job.job, request="", parent=job.id, waits_for=child, created_at=job.run_at),
+            copy(schema.batch_job, batch.waits_for == child, batch=batch.id, job_id=child),
+            copy(schema.step, sleeps, **step, kind="sleep", value="null", until=job.run_at),
+            copy(schema.step, signals, **step, kind="signal", value="null", until=job.run_at, signal_name="go"),
+            copy(
+                schema.step, parents & (batch.parent == job.id), **step, kind="children", value=children, batch=batch.id
+            ),
+        ):
+            conn.execute(statement)
+    engine.dispose()
+    settle_down(here)
