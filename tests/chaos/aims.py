@@ -24,6 +24,7 @@ from rowlock.worker import fault_points
 COMMIT = "commit"
 """The fault point "settling" between the end of a transactional handler with a lease and its commit."""
 POINTS = (COMMIT, "claimed", "settling", "cursor-advanced", "renewer", "rescuer", "batches", "sweeper")
+_CHECKPOINT = r"(WITH fenced .*)?INSERT INTO \S*rowlock_step\b"
 STATEMENTS = {
     "result": r"INSERT .*rowlock_result",
     "failed attempt": r"INSERT .*rowlock_attempt",
@@ -34,12 +35,18 @@ STATEMENTS = {
     "rate": r"INSERT .*rowlock_rate",
     "dead letter": r"(INSERT INTO \S*chaos_dead_mail|DELETE FROM \S*chaos_mail)",
     "archive": r"(INSERT INTO \S*chaos_old_receipt|DELETE FROM \S*chaos_receipt)",
+    "step book": _CHECKPOINT,
+    "step parts": _CHECKPOINT,
+    "taken signal": r"UPDATE \S*rowlock_signal SET status = 'taken'",
+    "wake-up": r"UPDATE \S*rowlock_signal .*SET status = 'seen'",
 }
 """Statements that must commit together with an earlier one."""
 
 _WITH_LEASE = {"transactional.thread", "transactional.async", "chaos_lease"}
 handler: ContextVar[str | None] = ContextVar("handler", default=None)
 """The transactional handler that has run in this context."""
+step: ContextVar[str | None] = ContextVar("step", default=None)
+"""The step that this context is taking. The aim "step NAME" cuts only its checkpoint."""
 
 
 def arm(folder: Path, aims: Collection[str], seconds: float) -> list[str]:
@@ -122,4 +129,5 @@ class Aims:
 
     def should_cut(self, statement: str) -> bool:
         reached = (aim for aim in self._statements if re.match(STATEMENTS[aim], statement.lstrip(), re.DOTALL))
-        return any(_take(self._shared / aim) for aim in reached)
+        chosen = (aim for aim in reached if STATEMENTS[aim] != _CHECKPOINT or aim == f"step {step.get()}")
+        return any(_take(self._shared / aim) for aim in chosen)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +35,14 @@ def database_time(connection: sa.Connection) -> float:
 
 
 def backlog(connection: sa.Connection) -> int:
-    """Count the jobs, batches and rows that haven't ended, without those of schedules."""
+    """Count the jobs, batches and rows that haven't ended, without those of schedules.
+
+    A job that waits in a step doesn't count, but whatever can wake it does. So a lost wake-up doesn't stall the run.
+    """
+    asleep = f"job = 'steps.order' AND state = 'pending' AND run_at > '{datetime.now(UTC) + timedelta(days=7):%F}'"
     sources = [
-        f"rowlock_job WHERE {_ACTIVE} AND job NOT LIKE 'schedule.%'",
+        f"rowlock_job WHERE {_ACTIVE} AND job NOT LIKE 'schedule.%' AND NOT ({asleep})",
+        "rowlock_signal WHERE status = 'new'",
         "rowlock_debounce",
         "rowlock_batch WHERE ended_at IS NULL",
         *(f"{name} WHERE processed_at IS NULL" for name in QUEUE_TABLES),

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
+from chaos import aims
 from chaos.config import WAIT
 from chaos.handlers import log
 from chaos.tables import effects
@@ -36,9 +37,12 @@ def _book(ctx: Context, item: str) -> None:
 def order(ctx: Context, item: str) -> list[str]:
     value = ctx.step("call", _call, item, time.monotonic())
     log().write("step_result", item=item, value=value)
+    aims.step.set("book")
     ctx.transaction("book", _book, ctx, item)
+    aims.step.set("parts")
     parts = ctx.children("parts", [_job("part").prepare(item, number) for number in range(3)])
-    signals = [ctx.wait_signal(f"signal {number}", approval, timeout="1h") for number in range(2)]
+    aims.step.set(None)
+    signals = [ctx.wait_signal(f"signal {number}", approval, timeout="30d") for number in range(2)]
     log().write("step_sleep", item=item)
     ctx.sleep("rest", WAIT)
     log().write("step_awake", item=item)

@@ -83,6 +83,40 @@ BUGS: list[Mutant] = [
             "    steps.pop('call', None)\n    return Saved(steps, {row.batch",
         ),
     ),
+    bug(
+        "steps: a transaction commits before its checkpoint",
+        Change(
+            f"{FEATURES}/steps/runner.py",
+            "            transaction.run(sql.save, self._running.record, step)\n            transaction.commit()\n",
+            "            transaction.commit()\n            self._db.run(sql.save, self._running.record, step)\n",
+        ),
+    ),
+    bug(
+        "steps: children commit before their checkpoint",
+        Change(
+            f"{FEATURES}/steps/children.py",
+            "        sql.save(conn, db, parent, step)  # last",
+            "    sql.save(conn, db, parent, step)  # last",
+        ),
+    ),
+    bug(
+        "steps: a signal is marked as taken after its checkpoint",
+        Change(
+            f"{FEATURES}/steps/sql.py",
+            '        conn.execute(text("UPDATE rowlock_signal SET',
+            '    conn.execute(text("UPDATE rowlock_signal SET',
+        ),
+    ),
+    bug(
+        "steps: a wake-up is lost if the job hasn't left yet",
+        Change(f"{FEATURES}/steps/waking.py", "NOT_RUNNING = (", "NOT_RUNNING = (State.RUNNING, "),
+        Change(  # widens the race for a third of the jobs
+            f"{FEATURES}/steps/waits.py",
+            "        self._journal.leave(Snooze(",
+            "        __import__('time').sleep(0 if self._journal.record.id % 3 else 1)\n"
+            "        self._journal.leave(Snooze(",
+        ),
+    ),
 ]
 
 # These were chosen from the docs and the source, by somebody who hadn't read the workload or the checker.
