@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -27,7 +28,7 @@ from rowlock.features.batches import callbacks
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.retention import sql as retention
-from rowlock.features.steps import journal, runner, sql, waking
+from rowlock.features.steps import children, journal, runner, sql, waking
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
@@ -750,6 +751,18 @@ def test_children_and_their_results_are_kept_as_long_as_their_parent(shop: Shop)
     t.sweep()
     tables = ("job", "step", "signal", "result", "batch", "batch_job")
     assert [shop.count(f"rowlock_{each}") for each in tables] == [0] * 6
+
+
+@only_logic
+def test_an_attempt_reads_the_children_of_all_its_steps_together(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U10
+    @shop.job(keep_result="1h")
+    def order(ctx: Context) -> list[int]:
+        return [ctx.child(str(n), shop.day.prepare(n)).day for n in (1, 2, 3, 4)]
+
+    monkeypatch.setattr(children, "members", members := Mock(wraps=children.members))
+    shop.run(id := order.enqueue().id)
+    assert (order.result(id), members.call_count) == ([1, 2, 3, 4], 4)
 
 
 def test_every_end_of_a_child_wakes_the_parent(shop: Shop) -> None:  # contract: U10, U14

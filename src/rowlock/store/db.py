@@ -11,7 +11,7 @@ from datetime import datetime
 from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from sqlalchemy import text
+from sqlalchemy import TextClause, text
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import DBAPIError
 
@@ -252,6 +252,11 @@ def database_now(conn: Connection, db: SqlContext) -> datetime:
     now = db.dialect.from_db(value)
     assert now is not None
     return now
+
+
+def now_in_sql(db: SqlContext) -> TextClause:
+    """Return `database_now` as a value of an INSERT or UPDATE, which saves its statement."""
+    return text(db.dialect.callers_now(db)).bindparams(**db.now_params())
 
 
 @contextmanager

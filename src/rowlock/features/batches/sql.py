@@ -24,7 +24,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.records import MAX_ID
-from rowlock.store.db import database_now
+from rowlock.store.db import now_in_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
 from rowlock.store.row_format import RowFormat
@@ -116,7 +116,7 @@ class BatchStatus:
 def begin(conn: Connection, db: SqlContext, job: str, callback: str) -> int:
     """Write a new batch with its encoded callback, and return its id."""
     values = {"job": db.dialect.as_text(job), "request": callback}
-    made = conn.execute(schema.batch.insert().values(created_at=database_now(conn, db), **values))
+    made = conn.execute(schema.batch.insert().values(created_at=now_in_sql(db), **values))
     key = made.inserted_primary_key
     assert key is not None
     return int(key[0])
@@ -272,7 +272,7 @@ def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> 
         schema.batch.update()
         .where(c.id == id)
         .values(
-            ended_at=database_now(conn, db),
+            ended_at=now_in_sql(db),
             waits_for=None,
             job_id=then.id if isinstance(then, Parent) else then.enqueued.id,
             succeeded=ended.succeeded,

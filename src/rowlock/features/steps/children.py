@@ -23,7 +23,7 @@ from rowlock.store import schema
 from rowlock.store.admin.bulk import BATCH
 from rowlock.store.admin.replay import Replay
 from rowlock.store.admin.requeue import ChosenJob
-from rowlock.store.db import database_now
+from rowlock.store.db import now_in_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.enqueue import write_in_transaction
@@ -59,7 +59,7 @@ class StillCancelling(Exception):  # noqa: N818 - a state, not a bug
 def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, calls: Calls) -> Started:
     """Write a batch, its jobs and the parent's checkpoint together. Raises `LeaseLost` or `StepError`."""
     with db.transaction(conn):
-        row = {"job": parent.job, "request": "", "parent": parent.id, "created_at": database_now(conn, db)}
+        row = {"job": parent.job, "request": "", "parent": parent.id, "created_at": now_in_sql(db)}
         key = conn.execute(schema.batch.insert().values(row)).inserted_primary_key
         assert key is not None
         batch = Batch(int(key[0]), db.name)
@@ -89,17 +89,19 @@ def _in_batch(calls: Calls, batch: Batch) -> dict[Job[Any, Any], list[EnqueueReq
 
 
 _MEMBERS = text("""
-SELECT j.id, j.state, j.error_category, j.error_class, r.value
-  FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id LEFT JOIN rowlock_result r ON r.job_id = m.job_id
- WHERE m.batch = :batch""")
+SELECT m.batch, j.id, j.state, j.error_category, j.error_class, r.value
+  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job j ON j.id = m.job_id
+  LEFT JOIN rowlock_result r ON r.job_id = m.job_id
+ WHERE s.job_id = :parent""")
 
 
-def members(conn: Connection, batch: int) -> dict[int, Member]:
-    """Return the jobs of a batch by id, except purged ones. Their results are read also after they have expired."""
-    return {
-        row.id: Member(State(row.state), row.error_category, as_str(row.error_class), row.value)
-        for row in fetch(conn, _MEMBERS, {"batch": batch})
-    }
+def members(conn: Connection, parent: int) -> dict[int, dict[int, Member]]:
+    """Return a job's children by batch and id, except purged ones. Results are read also after they have expired."""
+    found: dict[int, dict[int, Member]] = {}
+    for row in fetch(conn, _MEMBERS, {"parent": parent}):
+        member = Member(State(row.state), row.error_category, as_str(row.error_class), row.value)
+        found.setdefault(row.batch, {})[row.id] = member
+    return found
 
 
 def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, replay: Replay | None) -> None:

@@ -11,6 +11,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import CorruptPayload, SignalTimeout, StepError, StepFailed
 from rowlock.features.steps import sql
+from rowlock.features.steps.children import Member
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus
 from rowlock.model.log_labels import job_label
 from rowlock.model.outcomes import Snooze
@@ -51,6 +52,8 @@ class Journal:
         self.has_checkpoint = False
         """Whether this attempt has saved a step."""
         self.open_batches: set[int] = set()
+        self.members: dict[int, dict[int, Member]] = {}
+        """The job's children by batch and id. One statement reads those of all its steps."""
         self._steps: dict[str, Checkpoint] | None = None
         self._unreached: dict[str, Checkpoint] = {}
         """The saved waits that are in progress, and that this attempt hasn't come to."""

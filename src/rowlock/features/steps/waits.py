@@ -143,7 +143,9 @@ class Waiting:
             self._leave(MAX_DELAY)
         if step.status is StepStatus.AGAIN:
             yield from self._wait_again(step, Replay(self._db, KnownVersions(self._app, self._db)))
-        members: dict[int, children.Member] = yield own(lambda conn: children.members(conn, batch))
+        if batch not in journal.members:
+            journal.members = yield own(lambda conn: children.members(conn, journal.record.id))
+        members = journal.members.get(batch, {})
         value, is_new = Children.decode(step.value), step.status is StepStatus.WAITING
         if is_new:
             if any(each.state in _UNFINISHED for each in members.values()):  # somebody has replayed a child
