@@ -37,4 +37,5 @@ class SQLiteErrors(ErrorsHooks):
         return file.cannot_open_hint(db.url)
 
     def is_statement_fault(self, error: BaseException) -> bool:
-        return self.code(error) in {"SQLITE_ERROR", "SQLITE_CONSTRAINT", "SQLITE_MISMATCH", "SQLITE_RANGE"}
+        code = self.code(error)  # an extended code also names the kind of constraint
+        return code in {"SQLITE_ERROR", "SQLITE_MISMATCH", "SQLITE_RANGE"} or code.startswith("SQLITE_CONSTRAINT")
