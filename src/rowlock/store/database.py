@@ -26,6 +26,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, translated, unavailable
 from rowlock.store.engines import PoolerFound
 from rowlock.store.feature import StoreFeature
+from rowlock.store.kept_connection import KeptConnection
 from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.qualify import set_verbatim
@@ -181,7 +182,7 @@ class Database(SqlContext):
                 engine = self.async_engine()
                 try:
                     # `AsyncConnection` would take three greenlets and a task for this.
-                    return await greenlet_spawn(self._on_connection, engine.sync_engine, function, args, kwargs)
+                    return await greenlet_spawn(self._on_kept_connection, engine.sync_engine, function, args, kwargs)
                 except PoolerFound:
                     await self._dispose(engine)  # the next engine uses a driver that suits a pooler
 
@@ -189,6 +190,13 @@ class Database(SqlContext):
         self, engine: Engine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
     ) -> T:
         with engine.connect() as conn:
+            return self._call(conn, function, args, kwargs)
+
+    def _on_kept_connection(
+        self, engine: Engine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
+    ) -> T:
+        kept = self._kept_here()
+        with engine.connect() if kept is None else kept.connect(engine) as conn:
             return self._call(conn, function, args, kwargs)
 
     def _call(self, conn: Connection, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
@@ -320,6 +328,31 @@ class Database(SqlContext):
                 self._async_engines[loop, for_blocks] = LoopEngine(engine)
             return self._async_engines[loop, for_blocks].engine
 
+    def keep_connection(self) -> None:
+        """Keep a connection checked out between the calls on the running event loop, until `release_connection`.
+
+        This does nothing if the application's engine may have its own rules for a checkout, if `pool` may leave no
+        other connection, or if tenant schemas share the pool.
+        """
+        is_shared = self.tenant is not None or self.has_tenants
+        if self.dialect.has_server and self.pool is None and not is_shared and not given_engines(self.target):
+            with self._lock:
+                self._after_fork()
+                self._kept = self._kept or KeptConnection(self)
+
+    async def release_connection(self) -> None:
+        """Return the running event loop's kept connection to the pool, and keep no other."""
+        with self._lock:
+            self._after_fork()
+            if (kept := self._kept_here()) is None:
+                return
+            self._kept = None
+        await kept.close()
+
+    def _kept_here(self) -> KeptConnection | None:
+        kept = self._kept
+        return kept if kept is not None and kept.loop is asyncio.get_running_loop() else None
+
     def close(self) -> None:
         """Close every connection of this process that needs no event loop. The next use opens new ones."""
         with self._lock:
@@ -338,6 +371,7 @@ class Database(SqlContext):
 
     async def _dispose(self, only: AsyncEngine | None = None) -> None:
         """Close and forget the engines of the running loop, or `only` one of them."""
+        await self.release_connection()
         loop = asyncio.get_running_loop()
         with self._lock:
             keys = [key for key, each in self._async_engines.items() if key[0] is loop and only in (None, each.engine)]
@@ -358,13 +392,14 @@ class Database(SqlContext):
 
     def _after_fork(self) -> None:
         if self._pid != os.getpid():
-            _INHERITED.extend([self._engine, self._block_engine, *self._async_engines.values()])
+            _INHERITED.extend([self._engine, self._block_engine, self._kept, *self._async_engines.values()])
             self._forget()
 
     def _forget(self) -> None:
         self._engine: Engine | None = None
         self._block_engine: Engine | None = None
         self._async_engines: dict[tuple[asyncio.AbstractEventLoop, bool], LoopEngine] = {}
+        self._kept: KeptConnection | None = None
         self._writer: WriterThread | None = None
         self.wakeups = Wakeups()
         self._per_process: dict[object, Any] = {}

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
+MADE_AT, USED_AT = "rowlock_made", "rowlock_used"
+"""The keys in a connection's `info` for when it was opened, and when it was last used (monotonic)."""
 POOL_SIZE, POOL_OVERFLOW = 5, 10
 MADE_AT = "rowlock_made"
 """The entry in a connection's `info` for the monotonic time at which it was opened."""
@@ -265,7 +267,7 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
         if record.info[MADE_AT] < db.trusted_from:
             raise DisconnectionError("the connection predates a connection failure")
-        used = record.info.get("rowlock_used")
+        used = record.info.get(USED_AT)
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:
             return
         try:
@@ -276,7 +278,7 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
             raise DisconnectionError("an idle connection is gone")
 
     def returned(_dbapi_connection: Any, record: Any) -> None:
-        record.info["rowlock_used"] = time.monotonic()
+        record.info[USED_AT] = time.monotonic()
 
     event.listen(engine, "connect", connected)
     event.listen(engine, "checkout", taken)

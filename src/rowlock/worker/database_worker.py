@@ -175,6 +175,7 @@ class DatabaseWorker:
 
     def start(self) -> None:
         """Start all services."""
+        self.db.keep_connection()
         self.start_settling()
         for service in [*self._serving, *self._pollers, *self.producers]:
             self._start(service)
@@ -264,6 +265,7 @@ class DatabaseWorker:
         for settler in self._settlers:
             await settler.close()
         await self._handling.aclose()
+        await self.db.release_connection()
 
     def wake(self, queue: str | None = None) -> None:
         """Trigger a claim for `queue`, or for all queues if it is None."""

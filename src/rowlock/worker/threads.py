@@ -83,7 +83,8 @@ class Threads:
         self._loop = loop
         self._max_threads = max_threads
         self._queue: queue.SimpleQueue[Work | None] = queue.SimpleQueue()
-        self._idle = threading.Semaphore(0)
+        self._busy = 0
+        """The work that was submitted, and isn't delivered yet. Only the loop's thread counts it."""
         self._threads: list[threading.Thread] = []
         self._done: deque[Work] = deque()
         self._wakeup_scheduled = False
@@ -99,12 +100,13 @@ class Threads:
         Return False if the system refuses the new thread. Then `work` doesn't run.
         """
         # If the pool is at its max size, the work waits for the next idle thread.
-        if not self._idle.acquire(blocking=False) and len(self._threads) < self._max_threads:
+        if len(self._threads) <= self._busy and len(self._threads) < self._max_threads:
             try:
                 self.grow()
             except (RuntimeError, MemoryError) as error:
                 self._on_shortage(error)
                 return False
+        self._busy += 1
         self._queue.put(work)
         return True
 
@@ -137,7 +139,6 @@ class Threads:
         while (work := self._queue.get()) is not None:
             # Each run has its own context, so the next one doesn't see the context variables that this one sets.
             contextvars.copy_context().run(work.in_thread)
-            self._idle.release()  # mark this thread idle first, or the slot's next job would start a new thread
             self._done.append(work)
             del work  # an idle thread must not keep a record's input alive
             # One wake-up of the event loop delivers all results that are ready.
@@ -148,6 +149,7 @@ class Threads:
     def _deliver(self) -> None:
         self._wakeup_scheduled = False  # reset first, so that a later result schedules a new wake-up
         while self._done:
+            self._busy -= 1  # first, or the slot's next job would start a new thread
             self._done.popleft().on_loop()
 
 

@@ -101,6 +101,16 @@ class Listener(Service):
             else adaptive_interval(self._notified_at, signals.longest_pause_s)
         )
 
+    def _on_readable(self, signals: Signals) -> None:
+        """Wake the notified queues. If `work` did that, the socket would stay readable and cause a second round."""
+        try:
+            notified = signals.poll()
+        except Exception:  # noqa: BLE001 - `work` fails in the same way, and reconnects
+            self._unwatch()  # at once, because the driver may have closed the socket
+            self.wake()
+        else:
+            self._dispatch(notified)
+
     def _dispatch(self, notified: Collection[Notification] | None) -> None:
         for db, wake in self._wakes.items():
             if notified is None:
@@ -117,7 +127,7 @@ class Listener(Service):
         self._opened_at = monotonic()
         if self._signals is not None and self._signals.socket is not None:
             with suppress(NotImplementedError):  # the default event loop on Windows can't watch file descriptors
-                self._resources.loop.add_reader(self._signals.socket, self.wake)
+                self._resources.loop.add_reader(self._signals.socket, self._on_readable, self._signals)
                 self._watched = self._signals.socket
         return self._signals
 
@@ -134,11 +144,14 @@ class Listener(Service):
 
     def _close(self) -> None:
         signals, self._signals = self._signals, None
+        self._unwatch()
+        if signals is not None:
+            signals.close()
+
+    def _unwatch(self) -> None:
         watched, self._watched = self._watched, None
         if watched is not None:
             self._resources.loop.remove_reader(watched)
-        if signals is not None:
-            signals.close()
 
     def _enqueued_here(self, wake: Wake, queues: Collection[str]) -> None:
         self._resources.threads.call(partial(wake, queues))
