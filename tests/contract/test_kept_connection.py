@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only
 
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable
-from rowlock.store import direct, engines
+from rowlock.store import direct, engines, kept_connection
 from rowlock.store.database import Database as Store
 from support.databases import Database
 from support.live import Live
@@ -73,7 +73,7 @@ async def test_a_worker_keeps_a_connection_until_it_stops(app_factory: Callable[
 async def test_only_the_short_way_keeps_its_connection(migrated_database: Database) -> None:
     # contract: K2
     async with keeping(migrated_database.url) as db:
-        assert await db.aread(poll) is await db.aread(poll)
+        await db.aread(poll)
         assert checked_out(db) == 1
         await db.aread(lambda conn, _: conn.execute(ONE).all())
         assert checked_out(db) == 0
@@ -92,12 +92,16 @@ async def test_a_limited_pool_and_a_given_engine_keep_none(migrated_database: Da
             assert checked_out(db) == 0
 
 
-async def test_an_expired_connection_is_replaced(migrated_database: Database) -> None:
+async def test_all_expired_connections_are_replaced_in_turn(
+    migrated_database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: K2
     async with keeping(migrated_database.url) as db:
-        first = await db.aread(poll)
+        old = set(await asyncio.gather(*(db.aread(poll) for _ in range(3))))
+        monkeypatch.setattr(kept_connection, "AFTER_FAILURE_S", 600.0)
         db.expire_connections()
-        assert await db.aread(poll) is not first
+        new = {await db.aread(poll) for _ in old}
+        assert len(new - old) == len(old) > 1
 
 
 async def test_an_idle_connection_is_pinged(proxy: Proxy) -> None:

@@ -183,6 +183,19 @@ async def test_a_published_row_wakes_its_subscription_in_another_process(
         await there.until_ran(1)
 
 
+@POSTGRESQL
+async def test_a_notification_takes_no_round_of_the_listener(
+    program: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: K4
+    monkeypatch.setattr(listener, "IDLE_HEARTBEAT_S", NEVER_MS / 1000)
+    here, there = program(), program()
+    async with there.resting_worker():
+        monkeypatch.setattr(listener.Listener, "work", lambda _: asyncio.Event().wait())
+        here.note.enqueue(1)
+        await there.until_ran(1)
+
+
 @SIGNALS
 async def test_a_worker_of_another_process_starts_a_job_at_once(program: Callable[..., Program]) -> None:
     # contract: K4

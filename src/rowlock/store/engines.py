@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
-MADE_AT, USED_AT = "rowlock_made", "rowlock_used"
-"""The keys in a connection's `info` for when it was opened, and when it was last used (monotonic)."""
+USED_AT = "rowlock_used"
+"""The key in a connection's `info` for the monotonic time of its last use."""
 POOL_SIZE, POOL_OVERFLOW = 5, 10
 MADE_AT = "rowlock_made"
 """The entry in a connection's `info` for the monotonic time at which it was opened."""
@@ -262,10 +262,10 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     """At checkout, discard connections that predate a connection failure, and ping those that were idle."""
 
     def connected(_dbapi_connection: Any, record: Any) -> None:
-        record.info[MADE_AT] = time.monotonic()
+        record.info["rowlock_made"] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
-        if record.info[MADE_AT] < db.trusted_from:
+        if record.info["rowlock_made"] < db.trusted_from:
             raise DisconnectionError("the connection predates a connection failure")
         used = record.info.get(USED_AT)
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:

@@ -17,6 +17,9 @@ from rowlock.store.loop_engine import CLOSE_S
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
+AFTER_FAILURE_S = 5.0
+"""For this long after a failure, every call goes through the pool, which replaces its stale connections in turn."""
+
 
 class KeptConnection:
     """At most one idle connection, for the next call on the running event loop. Concurrent calls use the pool.
@@ -30,25 +33,25 @@ class KeptConnection:
         self._db = db
         self._conn: Connection | None = None
         self._used_at = 0.0
-        self._has_failed = False
-        """Whether another call has failed since then. After a disconnect, the pool replaces all its connections."""
+        """When the last call on the kept connection began."""
+        self._failed_at = 0.0
         self._is_closed = False
 
     @contextmanager
     def connect(self, engine: Engine) -> Generator[Connection]:
         """Yield a connection of `engine`, as `Engine.connect` does. Call this in one of SQLAlchemy's greenlets."""
-        conn = self._take(engine)
+        began_at, conn = time.monotonic(), self._take(engine)
         try:
             yield conn
         except BaseException:
-            self._has_failed = True
+            self._failed_at = time.monotonic()
             conn.close()
             raise
         # Only the statements of `direct.py` leave no state in SQLAlchemy. Any other begins its transaction.
         if self._is_closed or self._conn is not None or conn.in_transaction() or conn.invalidated or conn.closed:
             conn.close()
         else:
-            self._conn, self._used_at, self._has_failed = conn, time.monotonic(), False
+            self._conn, self._used_at = conn, began_at
 
     async def close(self) -> None:
         """Return the connection to its pool, and keep no other."""
@@ -59,14 +62,14 @@ class KeptConnection:
 
     def _take(self, engine: Engine) -> Connection:
         conn = self._conn
-        if conn is not None and conn.engine is engine and self._needs_no_check(conn):
+        if conn is not None and conn.engine is engine and self._needs_no_check():
             self._conn = None
             return conn
         self._give_back()
         return engine.connect()
 
-    def _needs_no_check(self, conn: Connection) -> bool:
-        is_trusted = conn.info[engines.MADE_AT] >= self._db.trusted_from and not self._has_failed
+    def _needs_no_check(self) -> bool:
+        is_trusted = self._used_at >= max(self._failed_at, self._db.trusted_from) + AFTER_FAILURE_S
         return is_trusted and time.monotonic() - self._used_at < engines.IDLE_BEFORE_CHECK
 
     def _give_back(self) -> None:
