@@ -68,8 +68,7 @@ from rowlock.store.operation import Operation
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.store.targets import Target
 from rowlock.store.tenant_database import tenant_name
-from rowlock.worker.attempts.stray_tasks import current_context
-from rowlock.worker.attempts.transactional import open_here
+from rowlock.worker.attempts.stray_tasks import current_context, open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
 from rowlock.worker.monitoring.error_log import log

@@ -25,8 +25,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store.database import Database
-from rowlock.worker.attempts.stray_tasks import current
-from rowlock.worker.attempts.transactional import open_here
+from rowlock.worker.attempts.stray_tasks import current, open_here
 from rowlock.worker.lifespan import Opener
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ import pytest
 from support.django_site import Site
 
 SHARED_WITH_WORKERS = """
-    application attempts attempts.handler attempts.middleware attempts.states attempts.stray_tasks
-    attempts.transactional clock connection_budget consumer fault_points feature findings lease_length lifespan
+    application attempts attempts.handler attempts.middleware attempts.stray_tasks
+    connection_budget consumer feature findings lease_length lifespan
     monitoring monitoring.error_log monitoring.events monitoring.health monitoring.metrics monitoring.outage
     this_process registry timeouts
 """

@@ -20,7 +20,7 @@ from sqlalchemy import Connection, Engine, event
 from rowlock.model.context import Context
 from rowlock.model.job import Job
 from rowlock.model.outcomes import Retry
-from rowlock.worker.attempts.transactional import open_here
+from rowlock.worker.attempts.stray_tasks import open_here
 
 
 class Crash(BaseException):

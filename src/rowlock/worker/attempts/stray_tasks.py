@@ -11,13 +11,26 @@ import asyncio
 import contextvars
 import weakref
 from collections.abc import Coroutine
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.context import Context
+
+if TYPE_CHECKING:
+    from rowlock.store.sessions.handler_transaction import HandlerTransaction
 
 
 class TaskOwner(Protocol):
     """The part of an attempt that its tasks and log records use."""
+
+    @property
+    def ended(self) -> float | None:
+        """When the handler ended."""
+        ...
+
+    @property
+    def transaction(self) -> HandlerTransaction | None:
+        """The transaction of a transactional handler, or of its current step."""
+        ...
 
     @property
     def record(self) -> Any:
@@ -50,6 +63,12 @@ def current_context() -> Context | None:
     """
     attempt = current.get()
     return None if attempt is None else attempt.context()
+
+
+def open_here() -> HandlerTransaction | None:
+    """Return the current handler's transaction, or None if the handler isn't transactional or has finished."""
+    attempt = current.get()
+    return None if attempt is None or attempt.ended is not None else attempt.transaction
 
 
 class StrayExit(Exception):  # noqa: N818 - named after SystemExit

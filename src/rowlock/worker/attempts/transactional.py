@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Protocol
 
 from rowlock.errors import MissingDriver
 from rowlock.model.settlement import Cancelled, Interrupted, Raised, Returned, Settlement, is_outcome
@@ -16,7 +16,6 @@ from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.states import Trigger
-from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
@@ -50,12 +49,6 @@ class Transactions(Protocol):
     def within(self, seconds: float) -> asyncio.Timeout:
         """Return a context manager that limits the wait for the database."""
         ...
-
-
-def open_here() -> HandlerTransaction | None:
-    """Return the current handler's transaction, or None if the handler isn't transactional or has finished."""
-    attempt = cast("Attempt | None", current.get())
-    return None if attempt is None or attempt.ended is not None else attempt.transaction
 
 
 class TransactionalRun:
