@@ -13,6 +13,7 @@ from uuid import uuid4
 import pytest
 import sqlalchemy as sa
 from celery import Celery, Task, chain, chord, group, signals
+from celery.beat import Scheduler
 from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
 from kombu import Exchange, Queue, serialization
 from kombu.common import Broadcast
@@ -395,6 +396,40 @@ def test_the_workers_signals(shop: Shop, receive):
         assert [len(each) for each in seen.values()] == [1, 1, 1, 0, 0]
     assert [len(each) for each in seen.values()] == [1] * 5
     assert seen["worker_ready"][0]["sender"].app is shop.celery
+
+
+@on_sqlite
+def test_a_worker_warns_of_receivers_that_dont_have_their_effect(shop: Shop, request, caplog):
+    # contract: Y2
+    def add_queue(instance, **_):
+        instance.app.amqp.queues.select_add("this-host")
+
+    signals.celeryd_init.connect(add_queue)
+    request.addfinalizer(lambda: signals.celeryd_init.disconnect(add_queue))
+    shop.celery.conf.worker_pool = "prefork"
+    with shop.app.worker_thread():
+        pass
+    warnings = " ".join(each.getMessage() for each in caplog.records if each.levelname == "WARNING")
+    assert ("app.queue('this-host')" in warnings, "worker_process_init" in warnings) == (True, True)
+
+
+@on_sqlite
+def test_beat_sends_its_entries(shop: Shop):
+    # contract: Y1
+    ran = []
+
+    @shop.task()
+    def report(kind):
+        ran.append(kind)
+
+    entry = {"task": "report", "schedule": 3600, "args": ["hourly"], "options": {"queue": "reports"}}
+    shop.celery.conf.update(beat_schedule={"hourly": entry}, result_expires=None)
+    beat = Scheduler(shop.celery)
+    beat.schedule["hourly"].last_run_at -= timedelta(hours=2)
+    beat.tick(), beat.tick()
+    with shop.app.worker_thread():
+        shop.idle()
+    assert (ran, [job.queue for job in shop.jobs()]) == (["hourly"], ["reports"])
 
 
 @on_sqlite

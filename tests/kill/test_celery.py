@@ -75,11 +75,11 @@ def total(numbers):
 
 @pytest.fixture
 def shop(kill_kit, database, tmp_path, monkeypatch):
-    def make(pool="threads", broker="memory://", queue="celery", **settings):
+    def make(pool="threads", broker="memory://", queue="celery", more="", **settings):
         monkeypatch.setattr("celery._state.default_app", None)
         source = SHOP.format(pool=pool, broker=broker, queue=queue, backend=f"file://{tmp_path}/results")
         (tmp_path / "results").mkdir()
-        return kill_kit("import sys", after=source, beside=True, **settings)
+        return kill_kit("import sys", after=source + more, beside=True, **settings)
 
     return make
 
@@ -131,6 +131,56 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
     assert "because it doesn't have acks_late" in dead(kit)["early"]
     assert (len(kit.effects("early")), len(kit.effects("late"))) == (1, 2)
     assert len(kit.effects("shutting_down")) == (how == "shutdown")
+
+
+SENTRY = """
+import logging
+import sentry_sdk
+
+class Events(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            values = event.get("exception", {}).get("values")
+            note(f"sentry {values[-1]['type'] if values else 'log'} {event['contexts']['trace']['trace_id']}")
+
+class Notes(logging.Handler):
+    def emit(self, record):
+        note("logged")
+
+if "run" in sys.argv or sys.argv == ["-c"]:
+    from sentry_sdk.integrations.celery import CeleryIntegration
+    from sentry_sdk.integrations.logging import LoggingIntegration
+
+    integrations = [CeleryIntegration(), LoggingIntegration(event_level=logging.ERROR)]
+    options = {"auto_enabling_integrations": False, "traces_sample_rate": 1.0, "release": "1"}
+    sentry_sdk.init("http://key@127.0.0.1/1", transport=Events, integrations=integrations, **options)
+    logging.getLogger("shop").addHandler(Notes())
+
+@task(throws=(KeyError,))
+def fails(expected):
+    raise KeyError if expected else ValueError
+
+@task()
+def sends():
+    logging.getLogger("shop.orders").error("out of stock")
+    fails.delay(True), fails.delay(False)
+"""
+
+
+@on_sqlite
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_sentrys_integration_reports_each_error_once_in_the_senders_trace(shop, pool):
+    # contract: Y2
+    kit = shop(pool, more=SENTRY)
+    kit.module.sends.delay()
+    worker = kit.run("run", f"{kit.name}:app", "--concurrency", "1")
+    wait_until(lambda: len(kit.module.app.jobs.list(state="dead").items) == 2, 60, kit.story)
+    worker.term()
+    assert worker.wait() == 0
+    events = [each.what.split()[1:] for each in kit.effects() if each.what.startswith("sentry")]
+    assert [kind for kind, _ in events] == ["log", "ValueError"]
+    assert len({trace for _, trace in events}) == 1
+    assert len(kit.effects("logged")) == worker.stderr.count("out of stock") == 1
 
 
 @pytest.mark.slow
@@ -285,8 +335,8 @@ def test_a_django_project_without_redis(database, tmp_path):
         (site.folder / "shop/__init__.py").write_text(CELERY)
         (site.folder / "shop/celery_tasks.py").write_text(TASKS)
         (site.folder / "shop/tasks.py").write_text("")
-        site.manage("migrate")
-        site.worker()
+        assert "rowlock.W" not in site.manage("migrate")
+        assert "worker_init" not in site.worker().stderr  # only Celery itself has a receiver
         site.run("""
             import asyncio, pytest
             from celery import chord

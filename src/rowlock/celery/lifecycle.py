@@ -66,10 +66,13 @@ class Lifecycle:
             await asyncio.to_thread(signals.worker_shutdown.send, worker)
 
     def _start_worker(self, worker: Any) -> None:
-        if self._jobs.uses_processes and (signals.worker_init.receivers or signals.celeryd_init.receivers):
-            log.info(
+        # Each of Celery's fixups for Django is a receiver, too.
+        receivers = len(signals.worker_init.receivers) + len(signals.celeryd_init.receivers)
+        if self._jobs.uses_processes and receivers > len(self._django_fixups()):
+            log.log(
+                logging.INFO if signals.worker_process_init.receivers else logging.WARNING,
                 "Celery's worker_init and celeryd_init run only in this process, and tasks run in others that aren't "
-                "forked from it; use worker_process_init for what tasks need"
+                "forked from it; use worker_process_init for what tasks need",
             )
         signals.celeryd_init.send(worker.hostname, instance=worker, conf=self._celery.conf, options={})
         self._prepare_tracing()
@@ -78,6 +81,13 @@ class Lifecycle:
         signals.celeryd_after_setup.send(worker.hostname, instance=worker, conf=self._celery.conf)
         if pool_name(self._celery) == "solo":
             signals.worker_process_init.send(None)
+        for queue in sorted(self._celery.amqp.queues.keys() - self._jobs.app.declared_queues):
+            log.warning(
+                "a receiver of Celery's signals has added the queue %r, too late for this worker to serve it; "
+                "declare it with app.queue(%r) on Rowlock's application",
+                queue,
+                queue,
+            )
         signals.worker_ready.send(worker)
 
     async def _watch(self, worker: Any, stopped: asyncio.Event) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import wraps
 from typing import Any
@@ -30,6 +32,8 @@ OUTAGE_S = 1.0
 """The pause of a task that couldn't start, because the database didn't answer."""
 _FATAL = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 """Celery's tracer doesn't report these, and leaves them to the worker."""
+_NOTE = "Celery's task id: "
+"""The prefix of the note on an exception that the tracer has logged. Notes reach the worker from a handler process."""
 
 
 class Runner:
@@ -42,6 +46,7 @@ class Runner:
         self._hostname = hostname()
         self._tracers: dict[str, tuple[Any, Callable[..., Any]]] = {}
         self._lock = threading.Lock()
+        logging.getLogger("rowlock").addFilter(_lower_repeated_error)
 
     @property
     def _celery(self) -> Any:
@@ -98,6 +103,8 @@ class Runner:
         # An exception would roll back the error callbacks of a transactional task, and an outcome would take effect.
         if own.job.transactional or isinstance(error, Outcome):
             return Dead(f"the task raised {type(error).__name__}")
+        with suppress(Exception):  # a frozen dataclass takes no note
+            error.add_note(f"{_NOTE}{request.id}")
         raise error
 
     def _rejected(self, own: TaskJob, stored: Stored, request: Any, rejection: Any) -> Outcome:
@@ -169,6 +176,14 @@ class Runner:
         from django.db import transaction
 
         return transaction.atomic(using=rowlock.django.database_alias())
+
+
+def _lower_repeated_error(line: logging.LogRecord) -> bool:
+    """Make the line for a dead job a warning if Celery has logged its exception. Error trackers would report both."""
+    error = line.exc_info[1] if line.exc_info and hasattr(line, "rowlock_state") else None
+    if any(_NOTE in note for note in getattr(error, "__notes__", ())):
+        line.levelno, line.levelname = logging.WARNING, "WARNING"
+    return True
 
 
 def _info(error: Exception) -> Any:

@@ -15,6 +15,7 @@ from rowlock.django import registry
 from rowlock.django.application import DjangoApp, get_app
 from rowlock.django.compat import InvalidTask
 from rowlock.django.config import in_test_environment
+from rowlock.django.hooks import has_hooks
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import RowlockError
 from rowlock.model.source_location import Site
@@ -105,7 +106,7 @@ def _check_tasks(app: DjangoApp) -> Iterator[Any]:
 def _check_backends(app: DjangoApp) -> Iterator[Any]:
     if in_test_environment():
         return
-    if not app.config.backends and app.declared_jobs.keys() <= registry.tasks.keys():
+    if not (app.config.backends or has_hooks()) and app.declared_jobs.keys() <= registry.tasks.keys():
         hint = 'Set TASKS = {"default": {"BACKEND": "rowlock.django.Backend"}}.'
         yield checks.Warning("No entry of TASKS uses Rowlock.", hint, id="rowlock.W004")
     if any(backend.options.get("INLINE") for backend in app.config.backends.values()):

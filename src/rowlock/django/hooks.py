@@ -32,6 +32,11 @@ def database_alias() -> str:
     return get_config().database_alias()
 
 
+def has_hooks() -> bool:
+    """Return whether an integration, such as the one for Celery, uses the application."""
+    return bool(_hooks)
+
+
 def run_hooks(app: App) -> None:
     """Pass the new application to the hooks."""
     for hook in _hooks:

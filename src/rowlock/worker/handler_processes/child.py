@@ -213,7 +213,7 @@ class _ToWorker(QueueHandler):
     def enqueue(self, record: logging.LogRecord) -> None:
         """Send a formatted record. Convert non-primitive attributes to strings, so the worker can unpickle them."""
         vars(record).update({name: str(value) for name, value in vars(record).items() if type(value) not in PLAIN})
-        self._send(Logged(record))
+        self._send(Logged.of(record))
 
 
 @cache

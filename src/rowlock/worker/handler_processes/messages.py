@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rowlock.model.context import StopReason
@@ -54,6 +54,35 @@ class Logged(NamedTuple):
     """A log record from a handler process that has no logging configuration."""
 
     line: logging.LogRecord
+    handled_by: frozenset[str]
+    """The names of the loggers whose own handlers have written the line in that process."""
+
+    @classmethod
+    def of(cls, line: logging.LogRecord) -> Logged:
+        """Return the message for a line that has reached the root logger."""
+        return cls(line, frozenset(each.name for each in _loggers_of(line) if each.parent and each.handlers))
+
+    def write(self) -> None:
+        """Pass the line to the worker's handlers.
+
+        `Logger.handle` would repeat what the other process has done. Sentry hooks into it, for example.
+        """
+        line, logger = self.line, logging.getLogger(self.line.name)
+        if logger.disabled or not logger.filter(line):
+            return
+        handlers = [one for each in _loggers_of(line) if each.name not in self.handled_by for one in each.handlers]
+        if not (handlers or self.handled_by) and logging.lastResort:
+            handlers = [logging.lastResort]
+        for handler in handlers:
+            if line.levelno >= handler.level:
+                handler.handle(line)
+
+
+def _loggers_of(line: logging.LogRecord) -> Iterator[logging.Logger]:
+    logger: logging.Logger | None = logging.getLogger(line.name)
+    while logger is not None:
+        yield logger
+        logger = logger.parent if logger.propagate else None
 
 
 class Ended(NamedTuple):

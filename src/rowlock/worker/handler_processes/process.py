@@ -156,8 +156,8 @@ class HandlerProcess:
                         attempt.context()._attach(attachment)  # noqa: SLF001
                     case Checkpointed() if attempt is not None:
                         attempt.on_checkpoint()
-                    case Logged(line):
-                        logging.getLogger(line.name).handle(line)
+                    case Logged() as logged:
+                        logged.write()
                     case _:
                         pass
         except (OSError, EOFError, pickle.UnpicklingError):
