@@ -33,7 +33,7 @@ def predecessors_matching(conn: Connection, db: SqlContext, matches: Callable[[s
     """Return the ids of the jobs whose successors match a search."""
     newest = text(f"SELECT id, job_id FROM {_successors(db)} ORDER BY job_id DESC LIMIT {MAX_SEARCHED}")
     jobs: dict[int, int] = {row.id: row.job_id for row in fetch(conn, newest)}
-    calls = sql.calls_of(conn, db, jobs).items()
+    calls = sql.calls_of(conn, db, jobs)
     return {jobs[id] for id, call in calls if matches(f"{call.name} {call.key} {call.request.payload}")}
 
 
@@ -42,7 +42,7 @@ def arguments_after(conn: Connection, db: SqlContext, job_id: int) -> bytes | No
     last = last_call(sql.rows_of_job(conn, job_id))
     if last is None or applied_to(last) is not None:
         return None
-    call = sql.calls_of(conn, db, [last.id]).get(last.id)
+    call = dict(sql.calls_of(conn, db, [last.id])).get(last.id)
     return None if call is None else call.request.payload.encode()
 
 
