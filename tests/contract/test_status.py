@@ -254,12 +254,13 @@ def test_a_limit_or_lock_that_holds_jobs_back_is_named(app: App, table: JobTable
     execute(app, schema.limit.insert().values(name="bank", concurrency=2))
     assert (said(), said(max_wait="1h")) == ([(f"Limit 'bank' is full (2 at once), {waiting}", True)], [])
     limit, backlog = app.status().problems
+    assert limit.limit == "bank"
     assert (limit.job_id, backlog.advice.partition(": ")[2]) == (first, "3 for limit 'bank', 1 for a lock.")
     assert "example.com" not in repr((limit, backlog))
     app.limits.set("bank", concurrency=0)
     assert said(max_wait="1h") == [(f"Limit 'bank' is set to 0, {waiting}", False)]
     ada = Visitor(app.dashboard(authorize=by_name))
-    assert f"Limit 'bank' is set to 0, {waiting}" in ada.text("/")
+    assert all(f"Limit 'bank' is set to 0, {waiting}" in ada.text(path) for path in ("/", "/limits"))
     app.queues.pause("billing")
     assert ("Limit 'bank' is set to 0", False) in said()
 
@@ -299,6 +300,7 @@ def test_rows_of_queue_tables_do_not_wait_silently(app_factory: Any, database: D
     mail.add("a", "b", kind="ann", run_at=ago())
     [held] = live.app.status().problems
     assert held.summary == f"2 due rows of 'mail' wait in 1 FIFO group: row {head} comes first, and is due in 3 h"
+    assert held.summary in Visitor(live.app.dashboard(authorize=by_name)).text("/queues")
     bare.add("c")
     assert (held.needs_attention, kinds(live.app, max_wait="4h")) == (True, {"held_group": False, "backlog": False})
     live.store.run(add, {("bare", "bare"): Counters(1)})

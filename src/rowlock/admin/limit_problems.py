@@ -27,7 +27,7 @@ def limit_problems(
         is_late = first is not None and now - first.oldest > max_wait
         command = ("jobs", "explain", str(first.id)) if first else ()
         if values is None:
-            state, advice = "isn't declared by any worker", "Start a worker that declares it with `app.limit`."
+            state, advice = "isn't declared by any worker", "Start a worker that declares it."
         elif values.is_set and 0 in (values.concurrency, values.rate):
             state, advice = "is set to 0", "Reset it when the reason is gone. The audit log says who set it."
             command = ("limits", "reset", name)

@@ -2,20 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from sqlalchemy.engine import Connection
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.schemas.sums import sum_limits
+from rowlock.model.problems import MAX_WAIT, Problem
+from rowlock.store.admin.stalled import parked_jobs
+from rowlock.store.database import Database
+from rowlock.store.db import database_now
 from rowlock.web.page import PageContext
+from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
 from rowlock.web.pages.parameters import whole_number
 
 
 def limits(page: PageContext) -> Response:
-    """List the limits."""
+    """List the limits, below those that hold jobs back."""
     per = {name: limit.per.text for name, limit in page.views.app.declared_limits.items() if limit.per}
     found = sum_limits(page.scope.each(lambda name: page.views.limits.list(database=name)))
-    return page.render("limits.html", limits=found, per=per)
+    return page.render("limits.html", limits=found, per=per, problems=causes(page, _problems))
+
+
+def _problems(conn: Connection, db: Database) -> Iterator[Problem]:
+    now = database_now(conn, db)
+    return limit_problems(conn, db, parked_jobs(conn, db, now), now, MAX_WAIT)
 
 
 def change_limit(page: PageContext) -> Response:

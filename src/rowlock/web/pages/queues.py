@@ -6,9 +6,12 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_queue
 from rowlock.admin.schemas.sums import sum_queues, sum_workers
+from rowlock.features.queue_tables.feature import QueueTablesFeature
+from rowlock.model.problems import MAX_WAIT
 from rowlock.model.settlement import State
 from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext
+from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
 
 
@@ -17,7 +20,8 @@ def queues(page: PageContext) -> Response:
     states = (State.PENDING, State.RUNNING, *FAILED)
     found = sum_queues(page.scope.each(lambda name: page.views.queues.list(states=states, database=name)))
     failed = sum(count.count for each, _ in found for count in each.counts if count.state in FAILED)
-    return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), badge=failed)
+    held = causes(page, lambda conn, db: QueueTablesFeature().problems(conn, db, page.views.app, MAX_WAIT))
+    return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), badge=failed, problems=held)
 
 
 def live_workers(page: PageContext) -> list[WorkerInfo]:
