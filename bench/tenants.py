@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from sqlalchemy import Connection
@@ -11,12 +12,16 @@ from starlette.testclient import TestClient
 
 from bench.places import Place
 from rowlock import Access, App
-from rowlock.store import history, workers
+from rowlock.store import history, migrations, workers
 from rowlock.store.database import Database
 
-PATHS = ("/", "/failures", "/queues", "/jobs?search=order+7")
+PATHS = ("/failures", "/queues", "/jobs?search=order+7")
 JOBS = 30
 """The jobs of each schema. A third have succeeded, and a third are scheduled."""
+
+
+def _migrate(db: Database) -> None:
+    db.run(migrations.migrate)
 
 
 def _fill(conn: Connection, db: Database, *, has_outage: bool) -> None:
@@ -29,10 +34,10 @@ def _fill(conn: Connection, db: Database, *, has_outage: bool) -> None:
     history.add(conn, db, {("default", "shop.charge"): history.Counters(succeeded=JOBS // 3)})
 
 
-def measure(here: Place, schemas: int, times: int = 5) -> dict[str, float]:
-    """Return the milliseconds of each page, as a median, with an outage in every second schema.
+def measure(here: Place, schemas: int, times: int = 7) -> dict[str, float]:
+    """Return the milliseconds of each page, with an outage in every second schema.
 
-    "first" is the first overview of a new dashboard, and "status" is the full diagnosis.
+    The overview's figure is a median. "first" is a new dashboard's first overview, and "status" the full diagnosis.
     """
     names = [f"tenant_{n}" for n in range(schemas)]
     with closing(App(here.url, settings={"database": {"default": {"schemas": names}}})) as app:
@@ -40,7 +45,8 @@ def measure(here: Place, schemas: int, times: int = 5) -> dict[str, float]:
         @app.job(name="shop.charge", max_attempts=1, timeout=30)
         def charge(order: int) -> None: ...
 
-        app.migrate()
+        with ThreadPoolExecutor(4) as threads:  # most of the time is spent waiting for the disk
+            list(threads.map(_migrate, app.databases.values()))
         for n, name in enumerate(names):
             charge.using(schema=name, delay="1h").enqueue_many(range(JOBS))
             app.databases[f"default.{name}"].run(_fill, has_outage=n % 2 == 0)
@@ -55,8 +61,9 @@ def measure(here: Place, schemas: int, times: int = 5) -> dict[str, float]:
 
         found = {"first": milliseconds("/")}
         while "still running" in client.get("/").text:
-            time.sleep(0.5)
-        found |= {path: statistics.median(milliseconds(path) for _ in range(times)) for path in PATHS}
+            time.sleep(2)
+        found["/"] = statistics.median(milliseconds("/") for _ in range(times))
+        found |= {path: milliseconds(path) for path in PATHS}
         started = time.perf_counter()
         app.status()
         return found | {"status": (time.perf_counter() - started) * 1e3}

@@ -15,6 +15,10 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import Access, App
+from rowlock.admin.schemas.scope import Scope
+from rowlock.admin.schemas.sums import sum_failures
+from rowlock.admin.schemas.survey import survey_all
+from rowlock.model.settlement import State
 from rowlock.store.admin import limits
 from rowlock.testing import TestApp
 from rowlock.web import id_list, status_cache
@@ -282,6 +286,34 @@ def test_no_schemas_allow_nothing(shop: Shop, t: TestApp) -> None:  # contract: 
     for schemas in wrong:
         with pytest.raises(TypeError, match="list of names"):
             Access("eve", schemas=schemas)
+
+
+def test_the_overview_sends_one_statement_for_each_schema(ada: Visitor, shop: Shop) -> None:  # contract: V6
+    ada.text("/")  # the diagnosis is now cached
+    statements: list[str] = []
+    sa.event.listen(
+        shop.app.databases["default.hooli"].engine(), "before_cursor_execute", lambda *a: statements.append(a[2])
+    )
+    assert "3 jobs are dead" in ada.text("/")
+    assert len(statements) == 1
+
+
+def test_the_survey_agrees_with_the_separate_reads(app: App, ping: Any, engine: sa.Engine) -> None:  # contract: V6
+    ids = [ping.using(queue=queue, delay=delay).enqueue().id for queue in ("a", "é") for delay in (0, 0, 0, 600, 600)]
+    app.queues.pause("é")
+    failed = "attempt = 1, claimed_at = created_at, error_category = 'failed'"
+    changes = {
+        f"{failed}, state = 'dead', finished_at = run_at, error_class = 'shop.Échec'": (ids[0], ids[5]),
+        "state = 'blocked', finished_at = run_at, error_category = 'unknown_job'": (ids[1], 0),
+        failed: (ids[3], ids[6]),
+    }
+    with engine.begin() as conn:
+        for change, some in changes.items():
+            conn.exec_driver_sql(f"UPDATE rowlock_job SET {change} WHERE id IN {some}")
+    queues, failures = survey_all(Scope(app.databases.values()), app)
+    assert [each for each, _ in queues] == list(app.queues.list(states=(State.PENDING, State.RUNNING)))
+    expected = sum_failures({"default": app.jobs.failures(retrying=True)})
+    assert (len(failures), set(failures)) == (3, set(expected))
 
 
 # --- a schema that fails --------------------------------------------------------------------------------------

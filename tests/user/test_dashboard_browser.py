@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -113,6 +114,12 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
     assert [each for each in wrong if "frame-ancestors" not in each and "X-Frame-Options" not in each] == []
 
 
+def in_thread(function: Callable[..., object], *args: object) -> None:
+    """Call a function away from the event loop that Playwright runs on this thread."""
+    with ThreadPoolExecutor() as threads:
+        threads.submit(function, *args).result()
+
+
 def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
     chromium: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: V6
@@ -120,7 +127,7 @@ def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
     names = [f"tenant_{n:02}" for n in range(24)]
     shop, orders = Shop(names), {name: [4700 + n, 4800 + n] for n, name in enumerate(names) if n % 2}
     with TestApp(shop.app) as t, served(shop.app.dashboard(authorize=lambda _: Access("ada", act=True))) as address:
-        shop.outage(t, dict(orders.items()))
+        in_thread(shop.outage, t, orders)
         page = chromium.new_page()
         page.goto(address)
         assert page.locator("h1").inner_text() == "1 problem needs you"
@@ -130,7 +137,7 @@ def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
         assert re.findall(r"tenant_\d+", page.locator(".schemas").inner_text()) == list(orders)
         page.get_by_role("button", name="Replay 24 jobs").click()
         page.get_by_text("24 jobs replayed.").wait_for()
-        t.drain()
+        in_thread(t.drain)
         page.get_by_role("link", name="Overview").click()
         page.get_by_role("heading", name=re.compile("All is quiet|Nothing needs you")).wait_for()
         page.close()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Unpack
@@ -133,12 +133,16 @@ class Queues:
 
 def job_queues(conn: Connection, db: Database, app: AppView, states: Collection[State]) -> list[QueueInfo]:
     """Return the queues that the program serves, that have jobs in these states, or that are paused."""
+    return queues_with(db, app, pause.paused(conn, db), counts(conn, db, states))
+
+
+def queues_with(db: Database, app: AppView, paused: Mapping[str, datetime], found: Iterable[Count]) -> list[QueueInfo]:
+    """Return the queues that the program serves, and those that have these pauses or counts."""
     jobs = {job.queue for job in app.declared_jobs.values() if job.database == db.declared_name and job.has_handler}
     consumed = {each.queue for each in consumed_tables(app)}
     served = jobs | set(app.declared_queues) | (set(app.settings.job.queues) - consumed)
-    paused = pause.paused(conn, db)
     of_queue: dict[str, tuple[Count, ...]] = {}
-    for count in counts(conn, db, states):
+    for count in found:
         of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)
     return [
         QueueInfo(name, paused.get(name), slots_of(app, name) if name in served else None, of_queue.get(name, ()))

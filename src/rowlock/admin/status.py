@@ -13,6 +13,7 @@ from rowlock.admin.diagnosis import Diagnosis
 from rowlock.admin.queues import QueueInfo
 from rowlock.admin.schemas.problems import merge_problems
 from rowlock.admin.schemas.scope import all_schemas
+from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.unreadable_rows import unreadable_rows
 from rowlock.databases import pick, pick_all
 from rowlock.errors import ArgumentError, DatabaseUnavailable
@@ -147,7 +148,7 @@ class _Results:
     def status(self) -> Status:
         problems = [*self._unreadable, *(problem for each in self._databases for problem in each.problems)]
         schemas = {db.name for db in all_schemas(self._app.databases)}
-        failures = {each.name: each.failures for each in self._databases if each.name in schemas}
+        failures = sum_failures({each.name: each.failures for each in self._databases if each.name in schemas})
         merged = merge_problems((each for each in problems if each.database in schemas), failures)
         others = (each for each in problems if each.database not in schemas)
         return Status(by_urgency([*merged, *others]), tuple(self._databases), tuple(self._unreadable))

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from rowlock.admin.diagnosis import of_groups
-from rowlock.admin.schemas.sums import SharedFailure, grouped, sum_failures
+from rowlock.admin.diagnosis import dead_letters, of_groups
+from rowlock.admin.schemas.sums import SharedFailure, grouped
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
-from rowlock.store.admin.failures import Failure
 
 _STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCKED, ProblemKind.DEAD: State.DEAD}
 
 
-def merge_problems(problems: Iterable[Problem], failures: Mapping[str, Iterable[Failure]]) -> Iterator[Problem]:
-    """Yield one problem for each cause. `failures` has the failure groups of the schemas, by database name."""
-    groups = sum_failures(failures)
+def merge_problems(problems: Iterable[Problem], groups: Sequence[SharedFailure]) -> Iterator[Problem]:
+    """Yield one problem for each cause. `groups` are the failure groups of the same schemas."""
     for pairs in grouped({"": problems}, _cause):
         same = [problem for _, problem in pairs]
         worst = max(same, key=attrgetter("needs_attention", "count"))
@@ -29,6 +27,12 @@ def merge_problems(problems: Iterable[Problem], failures: Mapping[str, Iterable[
             yield _likewise(worst, same, schemas)
         elif in_state := [each for each in groups if each.state is _STATES[worst.kind]]:
             yield _of_failures(worst, in_state)
+
+
+def dead_letters_in(groups: Sequence[SharedFailure]) -> Iterator[Problem]:
+    """Yield one problem for the blocked jobs of all schemas, and one for the dead."""
+    for problem in dead_letters(groups):
+        yield _of_failures(problem, [each for each in groups if each.state is _STATES[problem.kind]])
 
 
 def _is_of_failures(problem: Problem) -> bool:

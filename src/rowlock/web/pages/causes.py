@@ -20,4 +20,4 @@ def causes(page: PageContext, find: Callable[[Connection, Database], Iterable[Pr
     def read(conn: Connection, db: Database) -> list[Problem]:
         return [replace(each, database=db.name) for each in find(conn, db)]
 
-    return by_urgency(merge_problems((each for found in page.scope.read(read).values() for each in found), {}))
+    return by_urgency(merge_problems((each for found in page.scope.read(read).values() for each in found), ()))

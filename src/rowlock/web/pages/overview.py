@@ -2,39 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import Any
 
-from sqlalchemy.engine import Connection
 from starlette.responses import Response
 
-from rowlock.admin.diagnosis import dead_letters
-from rowlock.admin.queues import QueueInfo, job_queues, table_queues
-from rowlock.admin.schemas.problems import merge_problems
+from rowlock.admin.schemas.problems import dead_letters_in, merge_problems
 from rowlock.admin.schemas.sums import sum_failures, sum_queues
+from rowlock.admin.schemas.survey import Sums, survey_all
 from rowlock.admin.status import Status, by_urgency, database_status, unreadable
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.store.admin.failures import Failure, failures
-from rowlock.store.database import Database
 from rowlock.store.history import QUARTER, Period, history
 from rowlock.store.workers import live_slots
 from rowlock.web.chart import throughput
 from rowlock.web.page import FAILED, PageContext
 from rowlock.web.pages.queues import live_workers
 from rowlock.web.redaction import visible_failure
-from rowlock.worker.application import AppView
 
 QUARTERS = Period(96, QUARTER)
 """The period of the overview's chart: one day."""
 _READ_NOW = (ProblemKind.BLOCKED, ProblemKind.DEAD)
-
-
-class _Facts(NamedTuple):
-    queues: Sequence[QueueInfo]
-    failures: Sequence[Failure]
 
 
 def overview(page: PageContext) -> Response:
@@ -47,7 +35,7 @@ def overview(page: PageContext) -> Response:
     status = page.views.status.get() if others else Status((), ())
     return _render(
         page,
-        {found.name: _Facts(found.queues, found.failures)},
+        Sums(sum_queues({found.name: found.queues}), sum_failures({found.name: found.failures})),
         found.problems,
         elsewhere=status
         and [each for each in _by_database(status) if each.needs_attention and each.database in others],
@@ -60,28 +48,22 @@ def overview(page: PageContext) -> Response:
 def _of_all_schemas(page: PageContext) -> Response:
     """Read the counts and failures now. The other checks take many statements for each schema, so they are cached."""
     started, scope = monotonic(), page.scope
-    facts, workers = scope.read(_facts, page.views.app), live_workers(page)
+    sums, workers = survey_all(scope, page.views.app), live_workers(page)
     status = page.views.status.get(monotonic() - started)
     cached = [] if status is None else list(_by_database(status))
-    problems = [each for each in cached if each.database in facts and (each.table or each.kind not in _READ_NOW)]
-    problems += [replace(each, database=name) for name in facts for each in dead_letters(facts[name].failures)]
+    readable = scope.databases.keys() - scope.failed.keys()
+    problems = [each for each in cached if each.database in readable and (each.table or each.kind not in _READ_NOW)]
     problems += [unreadable(scope.databases[name], error) for name, error in scope.failed.items()]
     others = page.visible.keys() - scope.databases.keys()
     return _render(
         page,
-        facts,
-        by_urgency(merge_problems(problems, {name: each.failures for name, each in facts.items()})),
+        sums,
+        by_urgency([*merge_problems(problems, sums.failures), *dead_letters_in(sums.failures)]),
         elsewhere=status and [each for each in cached if each.needs_attention and each.database in others],
         chart=None,
         workers=len(workers),
         slots=live_slots(workers),
     )
-
-
-def _facts(conn: Connection, db: Database, app: AppView) -> _Facts:
-    queues = job_queues(conn, db, app, (State.PENDING, State.RUNNING))
-    groups = failures(conn, db, retrying=any(each.pending.retrying for each in queues))
-    return _Facts(queues + table_queues(conn, db, app, tuple(State)), groups)
 
 
 def _by_database(status: Status) -> Iterator[Problem]:
@@ -91,9 +73,8 @@ def _by_database(status: Status) -> Iterator[Problem]:
     yield from status.unreadable
 
 
-def _render(page: PageContext, facts: Mapping[str, _Facts], problems: Sequence[Problem], **values: Any) -> Response:
-    queues = sum_queues({name: each.queues for name, each in facts.items()})
-    groups = sum_failures({name: each.failures for name, each in facts.items()})
+def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values: Any) -> Response:
+    queues, groups = sums
     pending = [each.pending for each, _ in queues]
     return page.render(
         "overview.html",

@@ -5,10 +5,10 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_queue
-from rowlock.admin.schemas.sums import sum_queues, sum_workers
+from rowlock.admin.schemas.sums import sum_workers
+from rowlock.admin.schemas.survey import survey_all
 from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.model.problems import MAX_WAIT
-from rowlock.model.settlement import State
 from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext
 from rowlock.web.pages.causes import causes
@@ -17,9 +17,8 @@ from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, whe
 
 def queues(page: PageContext) -> Response:
     """List the queues."""
-    states = (State.PENDING, State.RUNNING, *FAILED)
-    found = sum_queues(page.scope.each(lambda name: page.views.queues.list(states=states, database=name)))
-    failed = sum(count.count for each, _ in found for count in each.counts if count.state in FAILED)
+    found, groups = survey_all(page.scope, page.views.app)
+    failed = sum(each.count for each in groups if each.state in FAILED) + sum(each.dead for each, _ in found)
     held = causes(page, lambda conn, db: QueueTablesFeature().problems(conn, db, page.views.app, MAX_WAIT))
     return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), badge=failed, problems=held)
 

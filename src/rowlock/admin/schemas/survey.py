@@ -1,0 +1,52 @@
+"""The queues and failure groups of many schemas, with one statement for each."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from rowlock.admin.queues import QueueInfo, queues_with, table_queues
+from rowlock.admin.schemas.scope import Scope
+from rowlock.admin.schemas.sums import SharedFailure, grouped, sum_queues
+from rowlock.model.settlement import State
+from rowlock.store.admin.records import listed
+from rowlock.store.admin.survey import FailureGroup, survey
+from rowlock.store.database import Database
+from rowlock.worker.application import AppView
+
+
+class Sums(NamedTuple):
+    """The queues, each with the schemas in which it is paused, and the failure groups, latest first."""
+
+    queues: list[tuple[QueueInfo, list[str]]]
+    failures: list[SharedFailure]
+
+
+def survey_all(scope: Scope, app: AppView) -> Sums:
+    """Return the sums of the scope's schemas. Only the newest job of each failure group is loaded."""
+
+    def read(conn: Connection, db: Database) -> tuple[list[QueueInfo], list[FailureGroup]]:
+        found = survey(conn, db)
+        queues = queues_with(db, app, found.paused, found.counts)
+        return queues + table_queues(conn, db, app, tuple(State)), found.failures
+
+    found = scope.read(read)
+    groups = grouped({name: own for name, (_, own) in found.items()}, attrgetter("job", "state", "category", "error"))
+    newest: dict[str, list[int]] = {}
+    for group in groups:
+        group.sort(key=lambda pair: pair[1].last.timestamp() if pair[1].last else 0, reverse=True)
+        newest.setdefault(group[0][0], []).append(group[0][1].latest_id)
+    loaded = scope.each(lambda name: scope.databases[name].run(listed, newest[name]), newest)
+    records = {(name, record.id): record for name, own in loaded.items() for record in own}
+    failures: list[SharedFailure] = []
+    for group in groups:
+        name, last = group[0]
+        if (latest := records.get((name, last.latest_id))) is not None:  # or it was purged just now
+            count = sum(each.jobs for _, each in group)
+            first = min((each.first for _, each in group if each.first), default=None)
+            cause, schemas = (last.job, last.state, last.category, last.error), tuple(name for name, _ in group)
+            failures.append(SharedFailure(*cause, count, first, last.last, latest, schemas))
+    failures.sort(key=lambda each: each.last or each.latest.created_at, reverse=True)
+    return Sums(sum_queues({name: queues for name, (queues, _) in found.items()}), failures)
