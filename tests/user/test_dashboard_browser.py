@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -114,31 +114,37 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
     assert [each for each in wrong if "frame-ancestors" not in each and "X-Frame-Options" not in each] == []
 
 
-def in_thread(function: Callable[..., object], *args: object) -> None:
-    """Call a function away from the event loop that Playwright runs on this thread."""
-    with ThreadPoolExecutor() as threads:
-        threads.submit(function, *args).result()
+TENANTS = [f"tenant_{n:02}" for n in range(24)]
+ORDERS: dict[str | None, list[int]] = {name: [4700 + n, 4800 + n] for n, name in enumerate(TENANTS) if n % 2}
+
+
+@pytest.fixture
+def outage() -> Iterator[tuple[Shop, TestApp]]:
+    """Request this before `chromium`, whose event loop would keep the test kit from running its own."""
+    shop = Shop(TENANTS)
+    with TestApp(shop.app) as t:
+        shop.outage(t, ORDERS)
+        yield shop, t
 
 
 def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
-    chromium: Any, monkeypatch: pytest.MonkeyPatch
+    outage: tuple[Shop, TestApp], chromium: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: V6
     monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
-    names = [f"tenant_{n:02}" for n in range(24)]
-    shop, orders = Shop(names), {name: [4700 + n, 4800 + n] for n, name in enumerate(names) if n % 2}
-    with TestApp(shop.app) as t, served(shop.app.dashboard(authorize=lambda _: Access("ada", act=True))) as address:
-        in_thread(shop.outage, t, orders)
+    shop, t = outage
+    with served(shop.app.dashboard(authorize=lambda _: Access("ada", act=True))) as address:
         page = chromium.new_page()
         page.goto(address)
         assert page.locator("h1").inner_text() == "1 problem needs you"
         page.get_by_text("24 jobs are dead in 12 schemas: shop.charge (PartnerDown)").click()
         page.get_by_role("link", name="Replay all").click()
         page.get_by_role("heading", name="Replay 24 jobs in 12 schemas?").wait_for()
-        assert re.findall(r"tenant_\d+", page.locator(".schemas").inner_text()) == list(orders)
+        assert re.findall(r"tenant_\d+", page.locator(".schemas").inner_text()) == list(ORDERS)
         page.get_by_role("button", name="Replay 24 jobs").click()
         page.get_by_text("24 jobs replayed.").wait_for()
-        in_thread(t.drain)
+        with ThreadPoolExecutor() as threads:  # away from Playwright's event loop
+            threads.submit(t.drain).result()
         page.get_by_role("link", name="Overview").click()
         page.get_by_role("heading", name=re.compile("All is quiet|Nothing needs you")).wait_for()
         page.close()
-    assert sorted(shop.charged) == [(name, order) for name, own in orders.items() for order in own]
+    assert sorted(shop.charged) == [(name, order) for name, own in ORDERS.items() for order in own]
