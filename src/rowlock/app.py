@@ -629,6 +629,17 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Apply `rowlock run --schema`."""
         self._parts = replace(self._parts, settings=self.settings.with_served_schemas(schemas))
 
+    def load(self) -> None:
+        """Complete the declarations: call the hooks of `on_load`, and read annotations that had to wait for imports.
+
+        Raises:
+            DeclarationError: An annotation names a type that is still undefined. A hook's exceptions propagate, too.
+        """
+        for hook in self._hooks.on_load:
+            hook()
+        for job in self.declared_jobs.values():
+            _ = job._codecs
+
     def findings(self) -> list[Finding]:
         """Return the problems that `rowlock check` reports for this application. Runs no query."""
         self.load()

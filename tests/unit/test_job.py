@@ -2,10 +2,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from types import ModuleType
 from typing import Annotated, Any, Never, NoReturn, Optional, TypedDict
 
 import pytest
@@ -494,6 +496,42 @@ def test_other_handlers_are_refused(text: str, words: str) -> None:
     with pytest.raises(DeclarationError, match=words) as caught:
         declared(text, name="news.refused")
     assert "'news.refused'" in str(caught.value)
+
+
+LATE_TYPES = """
+from __future__ import annotations
+
+@dataclass
+class Parcel:
+    order: Order
+
+@app.job(name="plain", lock="{number}")
+def plain(order: Order): ...
+
+@app.job(name="nested")
+def nested(parcel: Parcel): ...
+
+@app.job(name="cycle", keep_result=60)
+def cycle(number: int) -> models.Number: ...
+"""
+
+
+def test_annotations_may_name_types_that_the_import_defines_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: J3
+    module, models = ModuleType("late_types"), ModuleType("models")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    app = App("sqlite:///unused.db", max_attempts=1, timeout=1)
+    vars(module).update(app=app, models=models, dataclass=dataclass)
+    exec(LATE_TYPES, vars(module))
+    for use in (app.validate, app.findings, lambda: module.plain.enqueue(None)):
+        with pytest.raises(DeclarationError, match="names 'Order', which isn't defined"):
+            use()
+    exec("@dataclass\nclass Order:\n    number: int\nmodels.Number = int", vars(module))
+    app.validate()
+    assert module.plain.prepare(module.Order(7)).request.lock == "7"
+    assert module.nested.prepare(module.Parcel(module.Order(7))).request.payload == '{"parcel":{"order":{"number":7}}}'
+    with pytest.raises(DeclarationError, match="parameter error"):  # other mistakes don't wait
+        exec("@app.job\ndef other(error: Exception): ...", vars(module))
 
 
 def test_a_decorated_handler_is_read_through_its_wrapper(jobs: JobGroup) -> None:

@@ -31,7 +31,7 @@ from rowlock.features.schedules.schedule import ScheduleOptions, When, check_sch
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.group_registry import register_group, registered_groups
-from rowlock.model.job import Enqueuer, In, Job, P
+from rowlock.model.job import Codecs, Enqueuer, In, Job, P
 from rowlock.model.job_options import (
     AttemptLimits,
     DeclareOptions,
@@ -305,14 +305,18 @@ class JobGroup(JobDecorators):
         if signature is not handler:
             require_callable_as(handler, signature, job=where)
         only = None if _flag(options.get("typed", self._typed), f"{where}: typed") else (Context, BatchEnded)
-        try:
-            read = read_parameters(signature, job=where, names=names, only=only)
-            parameters = Parameters(read, where=where, names=names)
-        except DeclarationError as error:
-            error.args = (f"{error}{decorator_hint(signature)}",)
-            raise
+
+        def read() -> Parameters:
+            try:
+                found = read_parameters(signature, job=where, names=names, only=only)
+                return Parameters(found, where=where, names=names)
+            except DeclarationError as error:
+                error.args = (f"{error}{decorator_hint(signature)}",)
+                raise
+
         rest = {option: value for option, value in options.items() if option not in ("name", "signature", "typed")}
-        job = self._add_job(where, name, parameters, rest, names, handler, site)
+        is_in_import = frame.f_locals is frame.f_globals
+        job = self._add_job(where, name, read if is_in_import else read(), rest, names, handler, site)
         job._describe_as(function, signature)
         return job
 
@@ -344,7 +348,7 @@ class JobGroup(JobDecorators):
         self,
         where: str,
         name: str,
-        parameters: Parameters,
+        parameters: Parameters | Callable[[], Parameters],
         options: Mapping[str, object],
         names: Mapping[str, Any],
         handler: Callable[..., Any] | None,
@@ -352,17 +356,28 @@ class JobGroup(JobDecorators):
         *,
         can_be_typed: bool = True,
     ) -> Job[Any, Any]:
+        """Declare a job. If `parameters` is a function, annotations may name types that are imported later."""
         policy = read_policy(options, _OPTIONS, job=where, name=name, database=self.database)
-        if schedule := read_schedule(options, job=where):
-            check_schedulable(schedule, where, parameters, handler)
+        schedule = read_schedule(options, job=where)
         _refuse_process(policy, where, handler)
-        versions = Versions(parameters, policy.accepts, job=where, names=names)
-        result = read_kept_result(options, where, handler, names)
-        job: Job[Any, Any] = Job(
-            self, name, policy, versions, handler=handler, site=site, result=result, schedule=schedule
-        )
-        if policy.lock is not None and (why := policy.lock.unknown_field(job._template_fields)):
-            raise DeclarationError(why)
+
+        def read_codecs() -> Codecs:
+            present = parameters if isinstance(parameters, Parameters) else parameters()
+            if schedule:
+                check_schedulable(schedule, where, present, handler)
+            versions = Versions(present, policy.accepts, job=where, names=names)
+            result = read_kept_result(options, where, handler, names)
+            if policy.lock is not None and (why := policy.lock.unknown_field(present.template_fields)):
+                raise DeclarationError(why)
+            return Codecs(versions, result)
+
+        job: Job[Any, Any] = Job(self, name, policy, read_codecs, handler=handler, site=site, schedule=schedule)
+        try:
+            _ = job._codecs
+        except DeclarationError as error:
+            # The rest of the module, or of a module in an import cycle, may still define the name. `App.load` checks.
+            if isinstance(parameters, Parameters) or not isinstance(error.__context__, NameError | AttributeError):
+                raise
         job._can_be_typed = can_be_typed
         job._inherit(self._defaults)
         if self.app is not None:

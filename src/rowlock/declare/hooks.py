@@ -117,11 +117,6 @@ class HookDecorators:
         self._hooks.modules.append(site_of(caller()).module)
         return hook
 
-    def load(self) -> None:
-        """Call the hooks of `on_load`, so that `declared_jobs` is complete. Raises what they raise."""
-        for hook in self._hooks.on_load:
-            hook()
-
     def around_worker(self, hook: W) -> W:
         """Enter an async context manager before each worker's first claim, and leave it after its last attempt.
 

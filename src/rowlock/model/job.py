@@ -6,12 +6,14 @@ import inspect
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import cached_property
 from pathlib import PurePath
 from typing import (
     TYPE_CHECKING,
     Any,
     Generic,
     Literal,
+    NamedTuple,
     NoReturn,
     ParamSpec,
     Protocol,
@@ -39,7 +41,7 @@ from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.late_argument import LateArgument
 from rowlock.model.limits import Limit, Template, fill
 from rowlock.model.outcomes import AnyOutcome, Outcome, ignore_result
-from rowlock.model.payload.parameters import Arguments
+from rowlock.model.payload.parameters import Arguments, Parameters
 from rowlock.model.payload.versions import Versions
 from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import decorator_hint, signature_of
@@ -74,6 +76,14 @@ class ResultCodec(Protocol):
     def decode(self, text: bytes | str) -> Any:
         """Return a stored value with its declared type."""
         ...
+
+
+class Codecs(NamedTuple):
+    """What Rowlock derives from a handler's annotations."""
+
+    versions: Versions
+    result: ResultCodec | None
+    """None without `keep_result`."""
 
 
 class Results(Protocol):
@@ -448,11 +458,10 @@ class Job(ConfiguredJob[P, H]):
         owner: Owner,
         name: str,
         policy: Policy,
-        versions: Versions,
+        read_codecs: Callable[[], Codecs],
         *,
         handler: H | None,
         site: Site,
-        result: ResultCodec | None = None,
         schedule: object = None,
     ) -> None:
         super().__init__(self, {}, {})
@@ -484,14 +493,11 @@ class Job(ConfiguredJob[P, H]):
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
         self.schedule: Any = schedule
         """The validated schedule, with its `catch_up`, `catch_up_max` and `overlap`. None if the job has none."""
-        self._parameters = versions.present
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
         self.limit: str | None = policy.limit
         """The name of the job's limit."""
-        self._versions = versions
-        self._kept_result = result
-        """The codec of the job's results. None without `keep_result`."""
+        self._read_codecs = read_codecs
         self._can_be_typed = True
         """False for Django's and Celery's tasks, which ignore annotations. Strict type and lease rules skip them."""
         self._keeps_default_lease = False
@@ -618,10 +624,27 @@ class Job(ConfiguredJob[P, H]):
 
     # --- payloads -----------------------------------------------------------------------------------------
 
+    @cached_property
+    def _codecs(self) -> Codecs:
+        """Read on first use, because an annotation may name a type that isn't imported yet. Raises DeclarationError."""
+        return self._read_codecs()
+
+    @cached_property
+    def _parameters(self) -> Parameters:
+        return self._versions.present
+
+    @property
+    def _versions(self) -> Versions:
+        return self._codecs.versions
+
+    @property
+    def _kept_result(self) -> ResultCodec | None:
+        return self._codecs.result
+
     @property
     def _template_fields(self) -> tuple[str, ...]:
         """The placeholders for lock and limit templates: parameter names, and the first parameter's field names."""
-        return tuple(dict.fromkeys((*self._parameters.names, *self._parameters.fields)))
+        return self._parameters.template_fields
 
     @property
     def fingerprints(self) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
 """Read a handler's signature: its parameters and their types.
 
-Each error is raised when the job is declared, and names the job, the parameter and the rule.
+Each error names the job, the parameter and the rule.
 """
 
 from __future__ import annotations
@@ -157,8 +157,8 @@ def resolve_annotation(
         hints = get_type_hints(holder, globalns=function.__globals__, localns=dict(names), include_extras=True)
     except NameError as exc:
         raise DeclarationError(
-            f"{job}: {what} names {exc.name!r}, which isn't defined where the job is declared; import it above the "
-            f"job, and not only under TYPE_CHECKING"
+            f"{job}: {what} names {exc.name!r}, which isn't defined where the job is declared; import it in the "
+            f"job's module, and not only under TYPE_CHECKING"
         ) from None
     except Exception as exc:
         raise DeclarationError(f"{job}: {what} can't be read as a type: {exc}; write a plain annotation") from exc

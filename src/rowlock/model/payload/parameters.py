@@ -158,6 +158,11 @@ class Parameters(WireType[Arguments]):
             kwargs.update(more_kwargs)
         return function(*args, *more_args, **kwargs)
 
+    @property
+    def template_fields(self) -> tuple[str, ...]:
+        """The placeholders for lock and limit templates: parameter names, and the first parameter's field names."""
+        return tuple(dict.fromkeys((*self.names, *self.fields)))
+
     def template_values(self, payload: str) -> Arguments:
         """Return the JSON values for lock and limit templates: arguments, defaults, and the first argument's fields."""
         values: Arguments = msgspec.json.decode(payload)
