@@ -9,6 +9,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 import sqlalchemy as sa
@@ -20,7 +21,7 @@ from kombu.common import Broadcast
 from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
-from rowlock import App, Context, current_context
+from rowlock import App, Context, adapters, current_context
 from rowlock.celery import attach, checks
 from rowlock.errors import (
     ArgumentError,
@@ -28,6 +29,7 @@ from rowlock.errors import (
     DeclarationError,
     EncodeError,
     EnqueueValueError,
+    SettingsError,
     TransactionMisuse,
 )
 from rowlock.testing import TestApp
@@ -447,6 +449,27 @@ def test_eager_mode_and_the_test_kit(shop: Shop):
     assert (double.delay(1).get(), shop.jobs()) == (2, [])
 
 
+@on_sqlite
+def test_countdowns_and_expiry_dont_depend_on_the_databases_clock(shop: Shop):
+    # contract: Y2
+    tries = []
+
+    @shop.task(bind=True)
+    def flaky(self):
+        tries.append(self.request.retries)
+        raise self.retry(countdown=600)
+
+    with TestApp(shop.app) as t:
+        t.advance(days=1)
+        flaky.delay()
+        expiring = flaky.apply_async(countdown=3_600, expires=300)
+        t.drain()
+        assert tries == [0]
+        t.advance(minutes=10)
+        t.drain()
+    assert (tries, expiring.state) == ([0, 1], "REVOKED")
+
+
 @pytest.mark.parametrize(
     ("settings", "options", "advice"),
     [
@@ -599,6 +622,137 @@ def test_an_application_factory_attaches_a_new_celery_each_time(shop: Shop):
             assert get(ask.delay()) == answer
     with pytest.raises(DeclarationError, match="has the Celery application 'shop' already"):
         attach(Celery("other", fixups=[], set_as_current=False), shop.app)
+
+
+@on_sqlite
+@pytest.mark.parametrize("given", [{}, {"lease_ms": 20_000}], ids=str)
+def test_on_sqlite_a_task_has_a_short_lease_and_no_warning(shop: Shop, app_factory, database, caplog, given):
+    # contract: Y3
+    app = app_factory(settings={"database": {"default": {"url": database.url}}, "job": given})
+    celery, leases = Celery("leases", backend="cache+memory://", fixups=[]), []
+    celery.conf.worker_pool = "threads"
+    attach(celery, app)
+
+    @celery.task(name="look", shared=False)
+    def look():
+        job = app.jobs.get(current_context().id)
+        leases.append((job.lease_expires_at - job.claimed_at).total_seconds())
+
+    with app.worker_thread():
+        get(look.delay())
+    assert leases == [pytest.approx(given.get("lease_ms", 60_000) / 1000, abs=15)]
+    assert "lease" not in caplog.text
+
+
+@on_sqlite
+def test_the_defaults_outlast_a_test_case_and_yield_to_the_settings(shop: Shop, app_factory, database):
+    # contract: Y3
+    shop.celery.conf.worker_concurrency = 7
+    with TestApp(shop.app) as t:
+        t.drain()
+    assert (shop.app.settings.job.workers, shop.app.settings.job.timeout_max_ms) == (7, 86_400_000)
+    given = {"workers": 2, "timeout_max_ms": 3_600_000}
+    app = app_factory(settings={"database": {"default": {"url": database.url}}, "job": given})
+    adapters.set_defaults(app, workers=7, timeout_max_ms=86_400_000)
+    assert (app.settings.job.workers, app.settings.job.timeout_max_ms) == (2, 3_600_000)
+    with pytest.raises(SettingsError, match=r"job\.workers"):
+        adapters.set_defaults(app, workers=0)
+
+
+@pytest.mark.databases("postgresql", reason="Y1: the adapter has no SQL of its own, and SQLite has no schemas")
+def test_a_tenants_tasks_stay_in_its_schema(shop: Shop, app_factory, database):
+    # contract: Y1, Y4
+    app = app_factory(migrate=False, settings={"database": {"default": {"url": database.url, "schemas": ["t1"]}}})
+    app.migrate()
+    tenant, seen = Shop(Celery("tenants", backend="cache+memory://", fixups=[]), app), []
+    tenant.celery.conf.worker_pool = "threads"
+    attach(tenant.celery, app)
+
+    @tenant.task(bind=True)
+    def where(self, name):
+        seen.append((name, current_context().schema))
+        if name == "head" and not self.request.retries:
+            raise self.retry(countdown=0)
+
+    with app.in_schema("t1"):
+        tail, waiting = (where.si("head") | where.si("tail")).delay(), where.delay("waiting")
+        never = (where.si("first") | where.si("never")).delay()
+        waiting.revoke()
+        tenant.celery.control.revoke(never.id)
+    outside = where.delay("main")
+    with app.worker_thread():
+        get(tail), get(outside)
+        with app.in_schema("t1"):
+            tenant.idle()
+    assert sorted(seen) == [("first", "t1"), ("head", "t1"), ("head", "t1"), ("main", None), ("tail", "t1")]
+    assert [job.job for job in tenant.jobs()] == ["where"]
+
+
+@on_sqlite
+@pytest.mark.parametrize("enable_utc", [True, False])
+def test_an_eta_is_the_same_instant_in_any_time_zone(shop: Shop, enable_utc):
+    # contract: Y2
+    shop.celery.conf.update(timezone="America/Phoenix", enable_utc=enable_utc)
+    task, in_an_hour = shop.task()(get), datetime.now(UTC) + timedelta(hours=1)
+    task.apply_async((1,), countdown=3_600)
+    task.apply_async((1,), eta=in_an_hour.astimezone(ZoneInfo("Asia/Shanghai")))
+    task.apply_async((1,), eta=in_an_hour.replace(tzinfo=None))  # Celery's worker reads a naive time as UTC
+    assert [abs(job.run_at - in_an_hour) < timedelta(minutes=5) for job in shop.jobs()] == [True] * 3
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"eta": datetime(1999, 1, 1, tzinfo=UTC)},
+        {"countdown": -5},
+        {"priority": -1},
+        {"priority": 100_000},
+        {"task_id": "long" * 100},
+        {"task_id": uuid4()},
+        {"time_limit": 10**6, "soft_time_limit": 10**6},
+        {"expires": datetime(2999, 1, 1, tzinfo=UTC), "countdown": 0.01},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+def test_options_that_a_broker_accepts(shop: Shop, options):
+    # contract: Y2
+    ran = []
+
+    @shop.task(ignore_result=True)
+    def note():
+        ran.append(1)
+
+    note.apply_async(**options)
+    revoked = note.apply_async(**options | {"task_id": f"{options.get('task_id')}, revoked"})
+    revoked.revoke()
+    with shop.app.worker_thread():
+        wait_until(lambda: ran)
+        shop.idle()
+    assert ran == [1]
+
+
+@on_sqlite
+@pytest.mark.parametrize("end", ["revoked", "crashed", "expired"])
+def test_a_chord_fails_if_a_member_never_finishes(shop: Shop, tmp_path, end):
+    # contract: Y2
+    shop.celery.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
+    ran = []
+
+    @shop.task()
+    def note(text):
+        if text == "crashed":
+            raise SystemExit
+        ran.append(text)
+
+    member = note.si(end).set(task_id="member", expires=-1 if end == "expired" else None)
+    result = chord([note.si("fine"), member], note.si("body").on_error(note.si("errback"))).delay()
+    if end == "revoked":
+        shop.celery.control.revoke("member")
+    with shop.app.worker_thread():
+        wait_until(lambda: "errback" in ran)
+        shop.idle()
+    assert (sorted(ran), result.state in ("FAILURE", "REVOKED")) == (["errback", "fine"], True)
 
 
 def test_a_strict_application_accepts_the_adapters_jobs(monkeypatch):

@@ -183,6 +183,23 @@ def test_sentrys_integration_reports_each_error_once_in_the_senders_trace(shop, 
     assert len(kit.effects("logged")) == worker.stderr.count("out of stock") == 1
 
 
+@on_sqlite
+def test_the_supervisors_new_worker_restarts_only_a_task_with_acks_late(shop):
+    # contract: Y3
+    kit = shop()
+    supervisor = kit.start("--processes", "2")
+    early, late = kit.module.early.delay(), kit.module.late.delay()
+    for pid in {kit.wait_for(name, timeout=60)[0].pid for name in ("early", "late")}:
+        os.kill(pid, 9)
+    kit.release("late")
+    assert get(late, 60) == "done"
+    with pytest.raises(WorkerLostError):
+        get(early, 60)
+    assert len(kit.effects("early")) == 1
+    supervisor.term()
+    assert supervisor.wait(60) == 0
+
+
 @pytest.mark.slow
 def test_chords_of_a_thousand_tasks_end_under_repeated_kills(shop):
     # contract: Y3
@@ -356,6 +373,63 @@ def test_a_django_project_without_redis(database, tmp_path):
             assert [each.get(timeout=90, interval=0.05) for each in results] == [3, None, 16]
             assert sorted(texts()) == ["a", "bc", "from a coroutine", "try 1"], texts()
         """)
+
+
+CASES = """
+from asgiref.sync import sync_to_async
+from celery import chord
+from django.test import TestCase, override_settings
+from rowlock.django import app
+from rowlock.django.testing import advance, drain
+from shop import celery
+from shop.celery_tasks import book, total, write
+from shop.models import texts
+
+class Cases(TestCase):
+    def test_drain(self):
+        result = chord([write.s("a"), write.s("bc")], total.s()).delay()
+        write.apply_async(("later",), countdown=60)
+        write.delay("revoked").revoke()
+        drain()
+        advance(seconds=1)
+        drain()
+        self.assertEqual((sorted(texts()), result.get(timeout=5)), (["a", "bc"], 3))
+        advance(minutes=2)
+        drain()
+        self.assertIn("later", texts())
+
+    def test_retry(self):
+        book.delay()
+        advance(minutes=1)
+        drain()
+        self.assertEqual(texts(), ["try 1"])
+
+    async def test_coroutine(self):
+        write.delay("a")
+        self.assertEqual(await sync_to_async(lambda: (drain(), texts()))(), (1, ["a"]))
+
+    def test_other_tasks_setting(self):
+        write.delay("before")
+        with override_settings(TASKS={"default": {"BACKEND": "rowlock.django.Backend"}}):
+            write.apply_async(("inside",), time_limit=7_200)
+            self.assertEqual(drain(), 2)
+        write.delay("after")
+        self.assertEqual((drain(), app.settings.job.timeout_max_ms), (1, 86_400_000))
+
+    @override_settings(CELERY_TASK_ALWAYS_EAGER=True)
+    def test_eager(self):
+        self.assertEqual((write.delay("a").result, drain()), (1, 0))
+"""
+
+
+@on_sqlite
+def test_celerys_tasks_in_djangos_test_case(database, tmp_path):
+    # contract: Y1, Y2
+    settings = "del TASKS\nINSTALLED_APPS += ['django_celery_results']\nCELERY_RESULT_BACKEND = 'django-db'\n"
+    with Site(tmp_path, database.url, settings=settings) as site:
+        for name, source in {"__init__": CELERY, "celery_tasks": TASKS, "tasks": "", "cases": CASES}.items():
+            (site.folder / f"shop/{name}.py").write_text(source)
+        assert "Ran 5 tests" in site.manage("test", "shop.cases")
 
 
 @on_sqlite

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -92,12 +92,16 @@ class TaskMessage(NamedTuple):
         """The task's id. Its retries have the same one."""
         return str(self.headers["id"])
 
-    def due_at(self, celery: Any) -> datetime | None:
-        """Return when a worker should take the message, or None for now. Celery revokes a task when it expires."""
+    def delay(self, celery: Any) -> timedelta | None:
+        """Return how long the message waits, or None. Celery revokes a task when it expires.
+
+        Celery has turned a countdown into a time by this machine's clock. The database's, or a test's, may differ.
+        """
         eta, expires = (maybe_iso8601(self.headers.get(name)) for name in ("eta", "expires"))
         if eta is None:
             return None
-        return min(maybe_make_aware(time, celery.timezone) for time in (eta, expires) if time is not None)
+        due = min(maybe_make_aware(time, celery.timezone) for time in (eta, expires) if time is not None)
+        return max(due - datetime.now(UTC), timedelta(0))
 
     def arguments(self) -> tuple[list[Any], dict[str, Any]]:
         """Return the decoded arguments."""

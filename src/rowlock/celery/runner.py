@@ -78,7 +78,8 @@ class Runner:
             return Drop()
         if ctx.attempt > 1 and (outcome := self._after_lost_attempt(ctx, own, request)):
             return outcome
-        expired = request.expires is not None and request.expires <= datetime.now(UTC)
+        # A task that expires before its eta is due at its expiry, which may not have come by this machine's clock.
+        expired = request.expires is not None and request.expires <= max(filter(None, (datetime.now(UTC), request.eta)))
         if expired or self._revocations.is_revoked(request):
             self._revocations.announce(request, expired=expired)
             return Drop()

@@ -25,6 +25,7 @@ SPARE_ATTEMPTS = 2
 DEDUPE_FOR = "1h"
 """How long a task that runs again after a crash finds the messages that it has sent before."""
 DEFAULT_PRIORITY = 100
+MAX_PRIORITY = 32_767
 _OPTIONS: Mapping[str, type] = {
     "lock": str,
     "limit": str,
@@ -126,8 +127,8 @@ class TaskJobs:
             return DEFAULT_PRIORITY
         queues = self.celery.amqp.queues.values()
         if any("x-max-priority" in (queue.queue_arguments or ()) or queue.max_priority for queue in queues):
-            return max(DEFAULT_PRIORITY - int(given), 0)
-        return DEFAULT_PRIORITY + int(given)
+            given = -int(given)
+        return min(max(DEFAULT_PRIORITY + int(given), 0), MAX_PRIORITY)
 
     def _forget(self, name: str) -> None:
         own = self._jobs.pop(name)

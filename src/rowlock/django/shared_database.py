@@ -13,7 +13,8 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import AsyncToSync, sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
 from sqlalchemy import Connection, select
 from typing_extensions import override
 
@@ -107,7 +108,15 @@ class SharedDatabase(DjangoDatabase):
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         if (loop := request_loop.get()) is not None:
             return asyncio.run_coroutine_threadsafe(self._arun(Kind.WRITE, function, args, kwargs), loop).result()
-        return self._run_here(function, args, kwargs)
+        try:
+            return self._run_here(function, args, kwargs)
+        except SynchronousOnlyOperation:
+            # Outside of tests, a coroutine can make this call on a connection of Rowlock's own. Here it needs the
+            # test's thread, and can't await `sync_to_async`.
+            test_thread: Any = getattr(AsyncToSync.executors, "current", None)
+            if test_thread is None:
+                raise
+            return test_thread.submit(self._run_here, function, args, kwargs).result()
 
     @override
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
