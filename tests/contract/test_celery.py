@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
+import logging
 import math
+import pickle
 import threading
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -533,6 +536,129 @@ def test_a_task_that_exits_counts_as_a_crash(shop: Shop, error):
         result = leave.delay()
         shop.idle()
     assert (result.state, type(result.result), starts) == ("FAILURE", WorkerLostError, [1])
+
+
+@on_sqlite
+def test_a_restarted_task_doesnt_send_a_message_with_a_fixed_id_twice(shop: Shop):
+    # contract: Y2
+    ran, crashes = [], [SystemExit]
+
+    @shop.task()
+    def note(text):
+        ran.append(text)
+
+    @shop.task(acks_late=True)
+    def send():
+        note.apply_async(("next",), task_id="fixed")
+        if crashes:
+            raise crashes.pop()
+
+    with shop.app.worker_thread():
+        get(send.delay())
+        shop.idle()
+    assert (ran, crashes) == (["next"], [])
+
+
+@on_sqlite
+def test_a_crash_after_the_success_isnt_a_failure(shop: Shop):
+    # contract: Y3
+    class Exits(Task):
+        def on_success(self, *_):
+            raise SystemExit
+
+    @shop.task(base=Exits)
+    def fine():
+        return 7
+
+    with shop.app.worker_thread():
+        result = fine.delay()
+        shop.idle()
+    assert (result.result, [(job.state, job.attempt) for job in shop.jobs()]) == (7, [("succeeded", 2)])
+
+
+@on_sqlite
+def test_a_chord_ends_after_a_crash_of_its_check(shop: Shop, tmp_path, request):
+    # contract: Y3
+    shop.celery.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
+    crashes = [SystemExit]
+
+    def crash(task, **_):
+        if task.name == "celery.chord_unlock" and crashes:
+            raise crashes.pop()
+
+    @shop.task()
+    def total(numbers):
+        return sum(numbers)
+
+    signals.task_prerun.connect(crash)
+    request.addfinalizer(lambda: signals.task_prerun.disconnect(crash))
+    assert shop.celery.AsyncResult("creates the tables").state == "PENDING"
+    result = chord([total.s([1]), total.s([2])], total.s()).delay()
+    with shop.app.worker_thread():
+        shop.idle()
+    assert (result.result, crashes) == (3, [])
+
+
+@on_sqlite
+def test_a_worker_doesnt_unpickle_what_somebody_has_stored(shop: Shop):
+    # contract: Y6
+    shop.celery.conf.accept_content = ["json", "pickle"]
+    ran = []
+
+    @shop.task()
+    def note(text):
+        ran.append(text)
+
+    shop.app.load()
+    body = base64.b64encode(pickle.dumps((["unpickled"], {}, {}))).decode()
+    content = ["application/x-python-serialize", "binary"]
+    message = {"headers": {"id": "7"}, "properties": {}, "body": body, "content": content}
+    shop.app.declared_jobs["note"].enqueue([], {}, message)
+    with shop.app.worker_thread():
+        shop.idle()
+    assert (ran, [job.error_class for job in shop.jobs()]) == ([], ["kombu.exceptions.ContentDisallowed"])
+
+
+@on_sqlite
+def test_a_late_revoke_neither_stops_a_task_nor_overwrites_its_result(shop: Shop, monkeypatch):
+    # contract: Y4
+    started, release = threading.Event(), threading.Event()
+
+    @shop.task()
+    def hold():
+        started.set()
+        release.wait(BOUND)
+        raise KeyError
+
+    result = hold.delay()
+    [waiting] = shop.jobs()
+    with shop.app.worker_thread():
+        assert started.wait(BOUND)
+        with monkeypatch.context() as patch:  # the job starts just after `revoke` has found it
+            patch.setattr("rowlock.celery.revocations.Revocations.records", lambda *_, **__: [waiting])
+            result.revoke()
+        release.set()
+        shop.idle()
+    shop.celery.control.revoke(result.id)
+    assert shop.celery.backend.get_task_meta(result.id, cache=False)["status"] == "FAILURE"
+    assert [job.job for job in shop.jobs() if job.job.endswith("announce_revoked")] == []
+
+
+@on_sqlite
+@pytest.mark.parametrize("wanted", [False, True])
+def test_celerys_line_for_each_task_is_logged_on_request(shop: Shop, caplog, wanted):
+    # contract: Y2
+    caplog.set_level(logging.NOTSET, "celery.app.trace")
+    caplog.set_level(logging.INFO if wanted else logging.NOTSET, "celery")
+    caplog.set_level(logging.INFO)
+
+    @shop.task()
+    def token():
+        return "returned value"
+
+    with shop.app.worker_thread():
+        get(token.delay())
+    assert ("returned value" in caplog.text) == wanted
 
 
 @on_sqlite

@@ -19,6 +19,7 @@ LITE = f"{STORE}/dialects/sqlite/queries.py"
 SQLITE = f"{STORE}/dialects/sqlite/dialect.py"
 SHARED = f"{STORE}/dialects/claim_queries.py"
 BATCHES = f"{FEATURES}/batches/sql.py"
+CELERY = "src/rowlock/celery"
 EVERY = ("sqlite", "postgresql", "mariadb")
 
 LEASE = ("tests/contract/test_lease.py", "tests/races/test_lease_races.py")
@@ -440,6 +441,34 @@ MUTANTS: list[Mutant] = [
         ("sqlite",),
         ("tests/contract/test_schedule_identity.py",),
         (Change(f"{FEATURES}/schedules/sql.py", " if time > other.cursor_at or time in owed", ""),),
+    ),
+    *(
+        Mutant(f"celery: {name}", ("sqlite",), ("tests/contract/test_celery.py",), (Change(f"{CELERY}/{file}", *edit),))
+        for name, file, *edit in (
+            (
+                "a restarted task sends its messages twice",
+                "publisher.py",
+                "{sender.ctx.id}.{sender.sent[task_id]}",
+                "{secrets.token_hex(4)}",
+            ),
+            ("a task without acks_late starts again", "runner.py", "if ctx.attempt <= own.max_starts:", "if True:"),
+            ("a crash after a task's success fails it", "runner.py", "if has_result and ", "if False and "),
+            ("a crash ends a chord's check", "task_jobs.py", " or task.name in _REPEATABLE", ""),
+            ("a worker unpickles a stored body", "message.py", " - {PICKLE}", ""),
+            (
+                "revoke cancels tasks with a longer id",
+                "revocations.py",
+                ' if (each.key or "").rpartition(":")[0] == task_id',
+                "",
+            ),
+            (
+                "revoke overwrites a result",
+                "revocations.py",
+                " and backend.get_state(task_id) in (states.PENDING, states.RETRY)",
+                "",
+            ),
+            ("revoke stops a task that has just started", "revocations.py", "state=record.state, ", ""),
+        )
     ),
     Mutant(
         "expiry: a claim takes an expired job",

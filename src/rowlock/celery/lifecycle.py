@@ -113,6 +113,7 @@ class Lifecycle:
         atexit.register(signals.worker_process_shutdown.send, None, pid=os.getpid(), exitcode=0)
 
     def _prepare_tracing(self) -> None:
+        _silence_tracer()
         self._celery.loader.init_worker()
         trace.setup_worker_optimizations(self._celery, hostname())
 
@@ -133,6 +134,13 @@ def _set_up_django() -> None:
 
     if not apps.loading:
         django.setup()
+
+
+def _silence_tracer() -> None:
+    """Drop Celery's INFO line for each task, as its worker does by default, unless the application has asked for it."""
+    is_configured = any(logging.getLogger(name).level for name in ("celery", "celery.app"))
+    if not (is_configured or trace.logger.level or logging.getLogger().isEnabledFor(logging.DEBUG)):
+        trace.logger.setLevel(logging.WARNING)
 
 
 def _send_logging_signals() -> None:

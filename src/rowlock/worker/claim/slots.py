@@ -49,6 +49,8 @@ STILL_RUNNING_DELAY_MS = 1_000
 """The requeue delay for a record whose previous attempt is still running in this process."""
 SHORT_S = 0.001
 """The threshold for a short handler, one that finishes faster than a claim query."""
+SHORT_IN_PROCESS_S = 0.005
+"""The same in a handler process. The time includes two messages, and the wait for a free core."""
 
 
 class SettlementWriter(Protocol):
@@ -120,6 +122,7 @@ class Slots:
         self._on_leave: list[Callable[[Attempt], None]] = []
         self._nothing_due_at = float("-inf")
         self._short_in_a_row = 0
+        self._short_s = SHORT_S
         self.here: dict[Any, Attempt] = {}
         """The running attempts, by record id. Prevents starting a record twice in this process."""
         self._changed: asyncio.Future[None] | None = None
@@ -182,7 +185,7 @@ class Slots:
         await asyncio.sleep(0)  # short async handlers finish within one event loop iteration
         if self._short_in_a_row >= self.size:
             with suppress(TimeoutError):
-                async with asyncio.timeout(SHORT_S):
+                async with asyncio.timeout(self._short_s):
                     await self.until(lambda: self.resources.draining or self.running.keys().isdisjoint(newest))
 
     def _prepare(self, attempt: Attempt, unseen_s: float) -> bool:
@@ -321,7 +324,8 @@ class Slots:
         if attempt.begun is not None:
             seconds = (attempt.ended or attempt.begun) - attempt.begun
             attempt.series.seconds.observe(seconds)
-            self._short_in_a_row = self._short_in_a_row + 1 if seconds < SHORT_S else 0
+            self._short_s = SHORT_IN_PROCESS_S if attempt.spec.in_process else SHORT_S
+            self._short_in_a_row = self._short_in_a_row + 1 if seconds < self._short_s else 0
         self.share.overran.discard(attempt)
         for part in attempt.parts:
             if self.here.get(part.id) is part:

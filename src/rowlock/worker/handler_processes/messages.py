@@ -30,6 +30,7 @@ class Call(NamedTuple):
     context: Mapping[str, Any]
     middleware: list[str]
     """The names of the worker's middleware."""
+    measure_memory: bool
 
 
 class Stop(NamedTuple):
@@ -97,4 +98,4 @@ class Ended(NamedTuple):
     classes: frozenset[str] = frozenset()
     """The classes of the exception, for `retry_on`."""
     memory_mb: float = 0.0
-    """The process's resident memory after the call."""
+    """The process's resident memory after the call, if that has asked for it."""

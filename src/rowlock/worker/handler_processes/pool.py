@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextvars import Context
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from rowlock.worker.forks import allow, forbid
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 IDLE_S = 300.0
 """The idle timeout of a handler process."""
+FRESH_S = 0.1
+"""How long after its last reply a process gets a job from a backlog without a ping."""
 
 
 class ProcessPool:
@@ -74,7 +77,9 @@ class ProcessPool:
 
     async def _take(self, attempt: Attempt) -> HandlerProcess:
         while self._idle:
-            if await (process := self._idle.pop()).ping():
+            process = self._idle.pop()
+            # Under a backlog, the reply to the previous call is as good as a ping, and saves half of the messages.
+            if monotonic() - process.replied_at < min(attempt.record.waited, FRESH_S) or await process.ping():
                 return process
             self._end(process)
         if self._guard is None or self._guard.has_ended():

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from rowlock.errors import HandlerKilled
@@ -61,11 +62,13 @@ class HandlerProcess:
         forbid(self._socket.fileno())
         self._from_process = self._socket.makefile("rb")
         self.memory_mb = 0.0
-        """The process's resident memory after its last handler call."""
+        """The process's resident memory after its last handler call. It is measured only with `--max-memory`."""
         self.pid = self._process.pid
         """The process id, which is also the process group id."""
         self.is_alive = True
         self.runs = 0
+        self.replied_at = 0.0
+        """The monotonic time of its last reply."""
         self._why = ""
 
     async def import_(self, modules: Sequence[str]) -> None:
@@ -89,8 +92,9 @@ class HandlerProcess:
         signature = without_marks(record.fingerprint)
         schema = attempt.owner.db.payload_schemas.get(signature)
         schemas = {} if schema is None else {signature: schema}
+        has_memory_limit = attempt.owner.resources.max_memory_mb is not None
         with attempt.forwarding_stop(self._send_stop):
-            await self._request(Call(context.job, record, schemas, fields, names), attempt)
+            await self._request(Call(context.job, record, schemas, fields, names, has_memory_limit), attempt)
 
     async def flush(self) -> None:
         """Let an idle process run its `atexit` functions, which send buffered logs and error reports."""
@@ -137,7 +141,7 @@ class HandlerProcess:
         except BaseException:
             self.kill()
             raise
-        self.memory_mb = ended.memory_mb
+        self.memory_mb, self.replied_at = ended.memory_mb, monotonic()
         if (error := _error_of(ended)) is not None:
             raise error
 
