@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 import pytest
 import sqlalchemy as sa
 from celery import Celery, Task, chain, chord, group, signals
+from celery.backends.database.models import ResultModelBase
 from celery.beat import Scheduler
 from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
 from kombu import Exchange, Queue, serialization
@@ -61,6 +62,14 @@ def receive(request):
         return seen
 
     return connect
+
+
+@pytest.fixture
+def database_backend(shop: Shop, tmp_path):
+    url = f"sqlite:///{tmp_path}/results.db"
+    shop.celery.backend_cls = f"db+{url}"
+    # An old Celery creates its tables only for the first URL of a process.
+    ResultModelBase.metadata.create_all(sa.create_engine(url, poolclass=sa.NullPool))
 
 
 def test_delay_joins_the_callers_transaction(shop: Shop, engine):
@@ -184,9 +193,8 @@ def test_a_dead_task_can_be_replayed_and_its_chain_goes_on(shop: Shop):
     assert shop.celery.AsyncResult(result.id).result == 2
 
 
-def test_a_chord_with_the_database_backend(shop: Shop, tmp_path):
+def test_a_chord_with_the_database_backend(shop: Shop, database_backend):
     # contract: Y2
-    shop.celery.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
 
     @shop.task(bind=True)
     def double(self, n):
@@ -196,7 +204,6 @@ def test_a_chord_with_the_database_backend(shop: Shop, tmp_path):
     def total(numbers):
         return sum(numbers)
 
-    assert shop.celery.AsyncResult("creates the tables").state == "PENDING"
     with shop.app.worker_thread():
         assert get(chord([double.s(n) for n in range(4)], total.s()).apply_async(countdown=0.01)) == 12
 
@@ -577,9 +584,8 @@ def test_a_crash_after_the_success_isnt_a_failure(shop: Shop):
 
 
 @on_sqlite
-def test_a_chord_ends_after_a_crash_of_its_check(shop: Shop, tmp_path, request):
+def test_a_chord_ends_after_a_crash_of_its_check(shop: Shop, database_backend, request):
     # contract: Y3
-    shop.celery.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
     crashes = [SystemExit]
 
     def crash(task, **_):
@@ -592,7 +598,6 @@ def test_a_chord_ends_after_a_crash_of_its_check(shop: Shop, tmp_path, request):
 
     signals.task_prerun.connect(crash)
     request.addfinalizer(lambda: signals.task_prerun.disconnect(crash))
-    assert shop.celery.AsyncResult("creates the tables").state == "PENDING"
     result = chord([total.s([1]), total.s([2])], total.s()).delay()
     with shop.app.worker_thread():
         shop.idle()
@@ -860,9 +865,8 @@ def test_options_that_a_broker_accepts(shop: Shop, options):
 
 @on_sqlite
 @pytest.mark.parametrize("end", ["revoked", "crashed", "expired"])
-def test_a_chord_fails_if_a_member_never_finishes(shop: Shop, tmp_path, end):
+def test_a_chord_fails_if_a_member_never_finishes(shop: Shop, database_backend, end):
     # contract: Y2
-    shop.celery.backend_cls = f"db+sqlite:///{tmp_path}/results.db"
     ran = []
 
     @shop.task()
