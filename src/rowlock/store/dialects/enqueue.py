@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -59,22 +59,19 @@ class EnqueueHooks(ABC):
     checks_keys_on_own_connection: ClassVar[bool] = False
     """Whether to look up keys on Rowlock's own connection, because the caller's snapshot may hide committed jobs."""
 
-    def reserve_keys(  # noqa: B027 - optional hook
-        self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str], *, wait: bool = True
-    ) -> None:
+    def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - optional hook
         """Wait with a timeout for other transactions that are enqueueing these keys.
 
-        Raises `EnqueueBusy`, and without `wait` at once. The transaction stays usable.
+        Raises `EnqueueBusy`. The transaction stays usable.
         """
 
-    def needs_turn(self, conn: Connection) -> bool:
-        """Return whether others can still take the keys that were just reserved, except inside `take_turn`."""
+    def needs_savepoint(self, conn: Connection, db: DialectContext) -> bool:
+        """Return whether others can still take the keys that were just reserved. If so, use `insert_within`."""
         return False
 
-    @contextmanager
-    def take_turn(self, own: Connection, db: DialectContext, job: str) -> Generator[None]:
-        """Keep out the job's other enqueues that need a turn. The lock timeout of Rowlock's `own` applies."""
-        yield
+    def insert_within(self, conn: Connection, timeout_ms: int, insert: Callable[[], None]) -> bool:
+        """Call `insert` in a caller's transaction. If it waits this long for a lock, undo it and return False."""
+        raise NotImplementedError
 
     def find_active_waiting(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str]

@@ -123,8 +123,6 @@ def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[N
     error: DBAPIError | None = None
     if insertion.has_keys and db.dialect.enqueue.checks_keys_on_own_connection:
         error = yield Step(lambda own: insertion.insert_under_key_lock(own, caller), On.OUTSIDE_SNAPSHOT)
-    while error is None and insertion.has_keys and (yield Step(insertion.reserve)):
-        error = yield Step(lambda own: insertion.insert_in_turn(own, caller), On.OUTSIDE_SNAPSHOT)
     if error is None and (yield Step(insertion.join)):
         error = yield Step(lambda own: insertion.remove_duplicates(own, caller), On.OUTSIDE_SNAPSHOT)
     if error is not None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -35,6 +34,8 @@ CHUNK = 1_000
 """Max rows in one INSERT."""
 CHUNK_CHARACTERS = 1 << 20
 """Max characters of payload in one INSERT of several rows: servers bound the length of a statement."""
+DEBOUNCED_WAIT_MS = 100
+"""The lock timeout of an INSERT in a savepoint if it has a debounced key, which must not wait for others."""
 _FINGERPRINT_LENGTH = cast("Any", schema.job.c.fingerprint.type).length
 
 
@@ -119,7 +120,6 @@ class Insertion:
             row.nonce: each for row, each in zip(self._rows, requests, strict=True) if each.expires is not None
         }
         self._begin()
-        self._is_reserved = False
         self._debounced = {each.key for each in requests if each.debounce_ms}
         self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether `dedupe_for` applies, so that recently succeeded jobs also count as duplicates."""
@@ -163,40 +163,16 @@ class Insertion:
     def join(self, conn: Connection) -> bool:
         """Write in a caller's transaction. Returns whether `remove_duplicates` must follow."""
         blind = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
-        if self._keyed and not self._is_reserved:
-            self.reserve(conn)
+        if self._keyed:
+            self._find_duplicates(conn)
+            if ordinary := sorted(self._keyed.keys() - self._debounced):
+                self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, ordinary)
+            self._skip_busy_debounced(conn)
+        while self._keyed and self._db.dialect.enqueue.needs_savepoint(conn, self._db):
+            self._insert_in_savepoint(conn)
+            self._raise_after_deadline()
         self._write(conn)
         return blind
-
-    def reserve(self, conn: Connection) -> bool:
-        """Find the duplicates, and reserve the other keys in a caller's transaction. Return if they need a turn."""
-        self._find_duplicates(conn)
-        if self._is_reserved:  # a key was lost to another transaction
-            self._raise_after_deadline()
-        self._reserve_keys(conn, wait=True)
-        self._is_reserved = True
-        return self._db.dialect.enqueue.needs_turn(conn) and self.has_keys
-
-    def _reserve_keys(self, conn: Connection, *, wait: bool) -> None:
-        if ordinary := sorted(self._keyed.keys() - self._debounced):
-            self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, ordinary, wait=wait)
-        self._skip_busy_debounced(conn)
-
-    def insert_in_turn(self, own: Connection, conn: Connection) -> DBAPIError | None:
-        """Insert the keys if they are still free. Otherwise `reserve` must wait for them, outside of the turn.
-
-        Returns an error of the caller's connection, as `insert_under_key_lock` does.
-        """
-        hooks = self._db.dialect.enqueue
-        with hooks.take_turn(own, self._db, self._job.name):
-            try:
-                with suppress(EnqueueBusy):
-                    self._reserve_keys(conn, wait=False)
-                    self._insert_keyed(conn, conn)
-            except DBAPIError as error:
-                return error
-        hooks.needs_turn(conn)  # forget this reservation's answer
-        return None
 
     def join_if_at(self, conn: Connection, tables_id: object) -> bool:
         """Write the only job if it is plain, and the caller's session still has this `tables_id`. Return if it did."""
@@ -296,6 +272,16 @@ class Insertion:
             with self._db.dialect.enqueue.lock_keys(conn, self._db, self._job.name, sorted(self._keyed)):
                 self._skip_busy_debounced(conn)
                 self._insert_keyed(conn, conn)
+
+    def _insert_in_savepoint(self, conn: Connection) -> None:
+        """Insert the keys, unless another transaction has taken one since they were reserved, and doesn't end."""
+        before = dict(self._ids), dict(self._found), dict(self._keyed)
+        timeout_ms = DEBOUNCED_WAIT_MS if self._debounced else self._db.wait_ms
+        if not self._db.dialect.enqueue.insert_within(conn, timeout_ms, lambda: self._insert_keyed(conn, conn)):
+            self._ids, self._found, self._keyed = before
+            self._skip_busy_debounced(conn)
+        if self._keyed:
+            self._find_duplicates(conn)
 
     def _insert(self, conn: Connection, rows: Sequence[NewJob]) -> None:
         if rows and self._expiring:

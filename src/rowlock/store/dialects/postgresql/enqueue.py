@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
@@ -13,7 +13,7 @@ from rowlock.store.dialects.base import DialectPart, fetch
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.catalog import installation_id
-from rowlock.store.dialects.postgresql.key_locks import NEEDS_TURN, KeyLocks, lock_turn
+from rowlock.store.dialects.postgresql.key_locks import NEEDS_SAVEPOINT, KeyLocks, insert_within
 from rowlock.store.dialects.postgresql.notifications import channel_of
 from rowlock.store.types import (
     Found,
@@ -83,20 +83,15 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
         return KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve_free()
 
-    def reserve_keys(
-        self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str], *, wait: bool = True
-    ) -> None:
+    def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:
         if not db.in_transaction(conn):  # Rowlock's own transactions can rely on their lock timeout
-            KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve(db.wait_ms if wait else 0)
+            KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve(db.wait_ms)
 
-    def needs_turn(self, conn: Connection) -> bool:
-        return conn.info.pop(NEEDS_TURN, False)
+    def needs_savepoint(self, conn: Connection, db: DialectContext) -> bool:
+        return not db.in_transaction(conn) and conn.info.get(NEEDS_SAVEPOINT, False)
 
-    @contextmanager
-    def take_turn(self, own: Connection, db: DialectContext, job: str) -> Generator[None]:
-        with db.transaction(own):
-            lock_turn(own, job, installation_id(self.dialect, db))
-            yield
+    def insert_within(self, conn: Connection, timeout_ms: int, insert: Callable[[], None]) -> bool:
+        return insert_within(conn, timeout_ms, insert)
 
     def tables_id(self, conn: Connection, db: DialectContext) -> object:
         return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()

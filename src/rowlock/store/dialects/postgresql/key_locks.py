@@ -5,9 +5,8 @@ locks. All databases of a server share one lock table of a few thousand entries,
 After those it holds a shared *bulk lock*. An enqueue that finds another transaction's bulk lock tries its INSERT first,
 in a savepoint that it always rolls back.
 
-A key without a lock could be taken between that check and the INSERT. So these enqueues take turns: a connection of
-Rowlock's own holds a *turn lock* from the check until after the INSERT. The caller's transaction couldn't release
-such a lock. A savepoint around each INSERT would do, too, but thousands of subtransactions slow down the whole server.
+A key without a lock can still be taken between that check and the INSERT. So the INSERT then runs in a savepoint with a
+lock timeout. A transaction gets only a few of these, because many subtransactions slow down the whole server.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from __future__ import annotations
 import random
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
@@ -31,10 +30,14 @@ BULK_LOCKS = 16
 """The number of bulk locks. A job's name picks one, so that a large transaction rarely affects other jobs."""
 TRIAL_MS = 100
 """The lock timeout of a waiting enqueue's trial INSERT. It is too short for the server to look for deadlocks."""
-NEEDS_TURN = "rowlock_needs_turn"
-"""The entry in a connection's `info` that says that its last reservation held or met a bulk lock."""
+MAX_SAVEPOINTS = 32
+"""Max savepoints that one transaction keeps for its INSERTs. The server caches 64 subtransactions per session."""
+NEEDS_SAVEPOINT = "rowlock_needs_savepoint"
+"""The entry in a connection's `info` that says whether the keys that it last reserved need `insert_within`."""
 
 _LOCK_TIMEOUT, _SERIALIZATION_FAILURE, _NO_TRANSACTION, _OUT_OF_MEMORY = "55P03", "40001", "25P01", "53200"
+_UNDO = ("ROLLBACK TO SAVEPOINT rowlock_trial", "RELEASE SAVEPOINT rowlock_trial")
+_SAVEPOINTS = "coalesce(CAST(nullif(current_setting('rowlock.savepoints', true), '') AS integer), 0)"
 
 
 def _is_free(lock: str) -> str:
@@ -54,10 +57,16 @@ busy AS MATERIALIZED (
 SELECT ARRAY(SELECT hash FROM busy) AS busy,
        CASE WHEN keys > {MAX_KEY_LOCKS}
             THEN pg_advisory_xact_lock_shared(CAST(:bulk AS bigint) # installation) IS NULL END AS announced,
-       keys > {MAX_KEY_LOCKS} AS is_bulk,
+       keys > {MAX_KEY_LOCKS} AS is_bulk, {_SAVEPOINTS} AS savepoints,
        NOT {_is_free("CAST(:bulk AS bigint) # installation")} AS meets_bulk,
        current_setting('transaction_isolation') IN ('repeatable read', 'serializable') AS reads_snapshot,
        set_config('rowlock.keys', CAST(keys - (SELECT count(*) FROM busy) AS text), true) AS counted
+  FROM own"""
+
+_SET_TIMEOUT = f"""
+WITH own AS MATERIALIZED (SELECT current_setting('lock_timeout') AS timeout)
+SELECT timeout, set_config('lock_timeout', :timeout, true) AS changed,
+       set_config('rowlock.savepoints', CAST({_SAVEPOINTS} + 1 AS text), true) AS counted
   FROM own"""
 
 _TRIAL = f"""
@@ -122,14 +131,15 @@ class KeyLocks:
     def _lock(self) -> tuple[set[str], bool, bool]:
         """Take the locks. Return the keys that others have locked, and the columns `meets_bulk`, `reads_snapshot`."""
         keys = {_hash(self._job, key): key for key in self._keys}
-        [row] = fetch(self._conn, self._statement, {"hashes": sorted(keys), "bulk": _hash(_stripe(self._job))})
-        if row.is_bulk or row.meets_bulk:
-            self._conn.info[NEEDS_TURN] = True
+        bulk = _hash(str(_hash(self._job) % BULK_LOCKS))
+        [row] = fetch(self._conn, self._statement, {"hashes": sorted(keys), "bulk": bulk})
+        self._conn.info[NEEDS_SAVEPOINT] = (row.is_bulk or row.meets_bulk) and row.savepoints < MAX_SAVEPOINTS
         return {keys[each] for each in row.busy}, row.meets_bulk, row.reads_snapshot
 
     def _try_insert(self, keys: Sequence[str], timeout_ms: int) -> int | str | None:
         """Insert these keys, and roll that back. Return the SQLSTATE if another transaction was in the way."""
-        conn, undo, refusal = self._conn, self._begin_trial(), None
+        conn, refusal = self._conn, None
+        undo = _UNDO if _begin_trial(conn) else ["ROLLBACK"]
         conn.exec_driver_sql(f"SELECT set_config('lock_timeout', '{timeout_ms}', true)")
         try:
             conn.execute(cached_text(_TRIAL), {"job": self._job, "keys": list(keys)})
@@ -141,27 +151,38 @@ class KeyLocks:
                 conn.exec_driver_sql(statement)
         return refusal
 
-    def _begin_trial(self) -> Sequence[str]:
-        """Begin a savepoint, or else a transaction. Return the statements that undo it."""
-        try:
-            # Try this also in autocommit mode, because the caller may have sent BEGIN itself.
-            self._conn.exec_driver_sql("SAVEPOINT rowlock_trial")
-        except DBAPIError as error:
-            if error_number(error) != _NO_TRANSACTION:
-                raise
-            self._conn.exec_driver_sql("BEGIN")
-            return ["ROLLBACK"]
-        return ["ROLLBACK TO SAVEPOINT rowlock_trial", "RELEASE SAVEPOINT rowlock_trial"]
+
+def insert_within(conn: Connection, timeout_ms: int, insert: Callable[[], None]) -> bool:
+    """Call `insert` in a savepoint with a lock timeout. Return False if it timed out, and was rolled back."""
+    is_savepoint = _begin_trial(conn)
+    end: Sequence[str] = () if is_savepoint else ["ROLLBACK"]  # other errors abort the caller's transaction as usual
+    try:
+        [own] = fetch(conn, cached_text(_SET_TIMEOUT), {"timeout": str(timeout_ms)})
+        insert()
+        conn.execute(cached_text("SELECT set_config('lock_timeout', :timeout, true)"), {"timeout": own.timeout})
+        end = ["RELEASE SAVEPOINT rowlock_trial" if is_savepoint else "COMMIT"]
+    except DBAPIError as error:
+        if error_number(error) != _LOCK_TIMEOUT:
+            raise
+        end = end or _UNDO
+        return False
+    finally:
+        for statement in () if conn.invalidated else end:
+            conn.exec_driver_sql(statement)
+    return True
 
 
-def lock_turn(own: Connection, job: str, installation: str) -> None:
-    """Take the job's turn lock until the transaction on Rowlock's own connection ends. Its lock timeout applies."""
-    statement = cached_text(f"SELECT pg_advisory_xact_lock(CAST(:turn AS bigint) # {installation}) IS NULL")
-    own.execute(statement, {"turn": _hash("", "turn", _stripe(job))})
-
-
-def _stripe(job: str) -> str:
-    return str(_hash(job) % BULK_LOCKS)
+def _begin_trial(conn: Connection) -> bool:
+    """Begin a savepoint and return True. Outside of a transaction, begin one and return False."""
+    try:
+        # Try this also in autocommit mode, because the caller may have sent BEGIN itself.
+        conn.exec_driver_sql("SAVEPOINT rowlock_trial")
+    except DBAPIError as error:
+        if error_number(error) != _NO_TRANSACTION:
+            raise
+        conn.exec_driver_sql("BEGIN")
+        return False
+    return True
 
 
 def _hash(*parts: str) -> int:
