@@ -783,6 +783,25 @@ async def test_a_handler_that_ends_its_own_session_uses_up_its_attempts(
     assert len(starts) <= 4, starts  # a start is free if the worker has no older connection idle at that moment
 
 
+@pytest.mark.databases("postgresql", reason="L8: only there Rowlock knows of a pooler")
+def test_behind_a_pooler_a_lost_session_is_an_outage(app_factory: Callable[..., App], database: Database) -> None:
+    # contract: L8, K2
+    # A pooler keeps its idle clients connected while the server restarts, so they prove nothing.
+    app = app_factory(settings={"database": {"default": {"url": database.url, "pooler": "transaction"}}})
+    starts: list[int] = []
+
+    @app.job(max_attempts=1, timeout=30, transactional=True)
+    def charge(ctx: Context) -> None:
+        starts.append(ctx.attempt)
+        if len(starts) <= 3:
+            ctx.connection.exec_driver_sql("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    id_ = charge.enqueue().id
+    with app.worker_thread():
+        wait_until(lambda: app.jobs.get(id_).state in {"succeeded", "dead"})
+    assert app.jobs.get(id_).state == "succeeded"
+
+
 # --- before it starts ------------------------------------------------------------------------------------------------
 
 

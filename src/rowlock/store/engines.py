@@ -262,10 +262,10 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     """At checkout, discard connections that predate a connection failure, and ping those that were idle."""
 
     def connected(_dbapi_connection: Any, record: Any) -> None:
-        record.info["rowlock_made"] = time.monotonic()
+        record.info[MADE_AT] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
-        if record.info["rowlock_made"] < db.trusted_from:
+        if record.info[MADE_AT] < db.trusted_from:
             raise DisconnectionError("the connection predates a connection failure")
         used = record.info.get(USED_AT)
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:

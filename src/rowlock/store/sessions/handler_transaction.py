@@ -200,8 +200,11 @@ class HandlerTransaction:
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the connection is lost, and `aborted_by_outage` couldn't tell if the server is to blame."""
-        return self.sync.invalidated
+        """Whether the connection is lost, and the worker's other connections can tell if the server is to blame.
+
+        Behind a pooler they can't, because it keeps its idle clients connected while the server restarts.
+        """
+        return self.sync.invalidated and not self.db.pooler
 
     def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write all settlements or none, without committing. `BUSY` means a row is locked, so retry."""
