@@ -123,8 +123,8 @@ class Scheduler(Service):
     async def _refresh(self, now: datetime) -> None:
         await self._register(self._resolver.declared)
         for problem, version in await self.query(self.db.aread(self._runnable_again)):
-            while await self.query(self.db.arun(sql.reactivate_version, problem, version)):
-                pass
+            for ids in await self.query(self.db.aread(sql.pages_of_ids, problem, version)):
+                await self.query(self.db.arun(sql.reactivate_ids, problem, ids))
         self._refreshed_at = now
 
     def _runnable_again(self, conn: Connection, db: Database) -> list[tuple[str, JobVersion]]:

@@ -243,6 +243,11 @@ def count(conn: Connection, problem: str, version: JobVersion) -> int:
     return conn.execute(_of_version(problem, version).with_only_columns(func.count())).scalar_one()
 
 
+def pages_of_ids(conn: Connection, _db: SqlContext, problem: str, version: JobVersion) -> list[Sequence[str]]:
+    """Return the ids of a group from `versions`, in pages that each fit one statement."""
+    return list(batched(conn.scalars(_of_version(problem, version).with_only_columns(c.id)).all(), _CHUNK))
+
+
 def example(conn: Connection, problem: str, version: JobVersion) -> ScheduleRow | None:
     """Return one row of a group from `versions`."""
     return next(iter(_rows(conn, _of_version(problem, version).limit(1))), None)
@@ -316,12 +321,11 @@ def reactivate(conn: Connection, rows: Iterable[ScheduleRow]) -> None:
     update(conn, [row.id for row in rows], {"problem": "", "next_at": c.cursor_at})
 
 
-def reactivate_version(conn: Connection, db: SqlContext, problem: str, version: JobVersion) -> bool:
-    """Reactivate some rows of a group from `versions`. Return whether there may be more."""
+def reactivate_ids(conn: Connection, db: SqlContext, problem: str, ids: Sequence[str]) -> None:
+    """Reactivate those of these rows that are readable, and still have this problem."""
     with db.transaction(conn):
-        rows = _rows(conn, _of_version(problem, version).limit(_CHUNK).with_for_update(skip_locked=True))
-        reactivate(conn, rows)
-    return len(rows) == _CHUNK
+        rows = _rows(conn, _SELECT.where(c.id.in_(ids)).with_for_update(skip_locked=True))
+        reactivate(conn, [row for row, _ in ROW_FORMAT.read(db, rows) if row.problem == problem])
 
 
 def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> None:

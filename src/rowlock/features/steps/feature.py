@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.steps import inspection, sql, waking
-from rowlock.features.steps.rows import ROW_FORMAT
+from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT
 from rowlock.model.problems import Problem
 from rowlock.store import schema
 from rowlock.store.database import Database
@@ -27,7 +27,7 @@ class StepsFeature(Feature):
     """The feature that wakes waiting jobs, and keeps their steps, signals and children as long as they exist."""
 
     name = "steps"
-    row_formats = (ROW_FORMAT,)
+    row_formats = (ROW_FORMAT, SIGNAL_FORMAT)
     tables = {schema.step: None, schema.signal: None}  # deleted with their job
 
     @override

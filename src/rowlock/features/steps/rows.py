@@ -1,4 +1,4 @@
-"""The content of a row of `rowlock_step`."""
+"""The content of the rows of `rowlock_step` and `rowlock_signal`."""
 
 from __future__ import annotations
 
@@ -118,3 +118,9 @@ def _decode(row: Any) -> Checkpoint:
 
 _c = schema.step.c
 ROW_FORMAT = RowFormat(_c.job_id, _decode, select(schema.step).order_by(_c.job_id.desc()))
+_signal = schema.signal.c
+SIGNAL_FORMAT = RowFormat(
+    _signal.job_id,
+    lambda row: msgspec.json.decode(row.value, type=msgspec.Raw),
+    select(schema.signal).where(_signal.status != "taken", _signal.name != CHILDREN_ENDED).order_by(_signal.id.desc()),
+)
