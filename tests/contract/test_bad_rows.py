@@ -29,7 +29,7 @@ from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Queue, every_form, skip_missing
 from support.visitor import Visitor
-from support.waiting import wait_until
+from support.waiting import wait_until, wait_until_async
 
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
@@ -303,6 +303,26 @@ def test_registering_a_schedule_leaves_its_unreadable_row_unchanged(  # contract
         assert not unreadable(shop)
 
 
+def test_a_suspended_schedule_that_is_unreadable_stays_unchanged(shop: Shop) -> None:  # contract: W7
+    for name in ("bad", "good"):
+        shop.app.schedules.put(name, shop.work.prepare(name), Every("1d"))
+    shop.execute(schema.schedule.update(), DUE | {"problem": "unknown_job", "next_at": None})
+    is_bad = schema.schedule.c.name == "bad"
+    shop.execute(schema.schedule.update().where(is_bad), {"timing": "x"})
+    before = shop.rows(sa.select(schema.schedule).where(is_bad))
+    shop.run_until({"good"})
+    assert shop.rows(sa.select(schema.schedule).where(is_bad)) == before
+
+
+def test_status_names_an_unreadable_signal(shop: Shop) -> None:  # contract: W7
+    job = shop.work.enqueue("waits")
+    fill(shop, schema.signal, 2)
+    shop.execute(schema.signal.update(), {"job_id": job.id, "status": "new"})
+    assert not unreadable(shop)
+    shop.execute(schema.signal.update().where(schema.signal.c.name == "row1"), {"value": "{"})
+    assert unreadable(shop) == [f"1 row of rowlock_signal can't be read: job_id {job.id}"]
+
+
 def _tick() -> None: ...
 
 
@@ -367,6 +387,38 @@ async def test_an_unreadable_partition_stops_no_other_row(  # contract: W7, C5
     async with live.worker():
         await mail.until_empty()
     assert done == ["good"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+async def test_an_unreadable_id_stops_no_other_row(  # contract: W7
+    app_factory: Callable[..., App], database: Database, form: str, dialect: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    live, done = Live(app_factory, database), list[str]()
+    mail = Queue(live, skip_missing(form, dialect), "attempt", id_type=Tenant())
+
+    @mail.subscribe(max_attempts=2, dead_letter=mail.letters())
+    async def send(body: str) -> None:
+        done.append(body)
+
+    rows = [{"id": id_, "body": id_, "attempt": attempt} for id_, attempt in (("a", 1), ("ab", 9), ("acme", 1))]
+    live.store.run(lambda conn, _db: conn.execute(mail.table.insert(), rows).close())
+    async with live.worker():
+        await wait_until_async(lambda: done and "id 'ab'" in caplog.text)
+        assert not [name for name, loop in live.app.health()["loops"].items() if loop["failures"]]
+    assert done == ["acme"]
+    [problem] = (each for each in live.app.status().problems if each.kind == "unreadable_row")
+    assert problem.summary == f"2 rows of {mail.table.name} can't be read: id 'a', 'ab'"
+    assert caplog.text.count("id 'a',") == 1
+
+
+def test_status_goes_on_if_a_delayed_row_of_a_fifo_is_unreadable(shop: Shop) -> None:  # contract: W7
+    mail = Queue(shop.live, "lease", "group", "run_at", types={"group": Tenant()})
+
+    @mail.subscribe(fifo=True)
+    def send(body: str) -> None: ...
+
+    mail.add("bad", kind="unknown", run_at=datetime.now(UTC) + timedelta(days=1))
+    assert unreadable(shop) == [f"1 row of {mail.table.name} can't be read: id 1"]
 
 
 def test_a_put_repairs_an_unreadable_schedule(shop: Shop) -> None:  # contract: W7

@@ -28,6 +28,13 @@ MAX_LOGGED = 1_000
 log = logging.getLogger("rowlock")
 
 
+def log_unreadable(db: SqlContext, name: str, cause: str) -> None:
+    """Log once that a row was skipped. `name` has its table and its key."""
+    if name not in db.unreadable_rows and len(db.unreadable_rows) < MAX_LOGGED:
+        db.unreadable_rows.add(name)
+        log.warning("database %r: skipped the row of %s, which can't be read (%s)", db.name, name, cause)
+
+
 @dataclass(frozen=True, slots=True)
 class RowFormat(Generic[T]):
     """How the rows of one table are decoded."""
@@ -47,11 +54,7 @@ class RowFormat(Generic[T]):
                 found.append((row, self.decode(row)))
             except Exception as error:  # noqa: BLE001 - a stored value can make a decoder raise anything
                 name = f"{self.key.table.name} with {self.key.name} {self._key_of(row)}"
-                if name not in db.unreadable_rows and len(db.unreadable_rows) < MAX_LOGGED:
-                    db.unreadable_rows.add(name)
-                    # The exception's message may quote a job's arguments.
-                    cause = type(error).__name__
-                    log.warning("database %r: skipped the row of %s, which can't be read (%s)", db.name, name, cause)
+                log_unreadable(db, name, type(error).__name__)  # the exception's message may quote a job's arguments
         return found
 
     def is_readable(self, row: Any) -> bool:

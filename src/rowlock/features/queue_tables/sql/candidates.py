@@ -55,7 +55,7 @@ def peek(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip | None 
     spans = queue.due_index.due(conn, db, [*due(db, queue), *others])
     if spans is not None:
         return Peek(due=bool(spans), wait=None)
-    found = conn.execute(sa.select(queue.id).where(*due(db, queue), *others).limit(_literal(1))).first()
+    found = conn.execute(sa.select(queue.stored_id).where(*due(db, queue), *others).limit(_literal(1))).first()
     return Peek(due=found is not None, wait=None)
 
 
@@ -129,7 +129,7 @@ def lock_exhausted(conn: Connection, db: SqlContext, queue: TableQueue, limit: i
         return _lock(conn, db, queue, [only], conditions)
     waiting = queue.delays.ids()
     there = [queue.id.not_in(waiting)] if waiting else []
-    ids = list(conn.scalars(sa.select(queue.id).where(*conditions, *there).limit(_literal(limit))))
+    ids = read_ids(conn, queue, sa.select(queue.id).where(*conditions, *there).limit(_literal(limit)))
     return _lock(conn, db, queue, ids, conditions) if ids else []
 
 
@@ -283,9 +283,21 @@ def read(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list
     """Return the rows of a statement on the queue's table. An undecodable row becomes `Unreadable`."""
     if (rows := _readable(conn, statement)) is not None:
         return rows
-    ids = list(conn.scalars(statement.with_only_columns(queue.id)))
+    ids = read_ids(conn, queue, statement)
     one = sa.select(*statement.selected_columns)
     return [row for id_ in ids for row in _readable(conn, one.where(queue.id == id_)) or [Unreadable(id_)]]
+
+
+def read_ids(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list[Any]:
+    """Return the ids of a statement's rows. An undecodable id is left out, and added to `queue.unreadable_ids`."""
+    if (rows := _readable(conn, statement.with_only_columns(queue.id))) is None:
+        rows = list[Any]()
+        for stored in conn.scalars(statement.with_only_columns(queue.stored_id)).all():
+            this = queue.stored_id == sa.bindparam(None, stored, type_=queue.stored_id.type)
+            if (one := _readable(conn, sa.select(queue.id).where(this))) is None:
+                queue.skip_unreadable_id(stored)
+            rows += one or []
+    return [row[0] for row in rows]
 
 
 def _readable(conn: Connection, statement: sa.Select[Any]) -> list[Any] | None:

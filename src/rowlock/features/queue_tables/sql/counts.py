@@ -69,7 +69,7 @@ def held_groups(subscription: Subscription[Any], conn: Connection, db: SqlContex
         if error.connection_invalidated:
             raise
         return []
-    except (TypeError, ValueError):  # SQLite can store a value that isn't a timestamp
+    except Exception:  # noqa: BLE001 - a column's type can raise anything on a value that it can't read
         return []
     rows = {name: (count, aware(oldest)) for name, count, oldest in due}
     return [HeldGroup(id, until, *rows[name]) for name, id, at in first if name in rows and (until := aware(at))]

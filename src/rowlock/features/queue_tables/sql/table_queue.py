@@ -15,7 +15,7 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
-from sqlalchemy.types import TypeDecorator
+from sqlalchemy.types import NullType, TypeDecorator
 
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
 from rowlock.features.queue_tables.model.subscription import Subscription
@@ -26,9 +26,11 @@ from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
 from rowlock.model.columns import underlying_type
 from rowlock.model.suspects import Suspicion
+from rowlock.model.validation import shown
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
+from rowlock.store.row_format import log_unreadable
 from rowlock.store.sessions.protocols import Skip, Values
 from rowlock.store.types import uncached
 
@@ -66,6 +68,8 @@ class TableQueue:
         )
         self.claiming_ids: Sequence[Any] = ()
         """The ids of the rows that the current claim is updating."""
+        self.unreadable_ids: frozenset[Any] = frozenset()
+        """The values of `stored_id` that the id's type can't read. Claims leave these rows out."""
 
     def column(self, role: str) -> Column[Any] | None:
         """Return the column that plays `role`, or None."""
@@ -75,6 +79,15 @@ class TableQueue:
     def id(self) -> Column[Any]:
         """The column that identifies a row."""
         return self._roles["id"]
+
+    @property
+    def stored_id(self) -> ColumnElement[Any]:
+        """The id as the driver reads and writes it, without the conversions of the column's type."""
+        return sa.type_coerce(self.id, NullType())
+
+    def _has_readable_id(self) -> list[ColumnElement[bool]]:
+        ids = list(self.unreadable_ids)
+        return [self.stored_id.not_in(sa.bindparam(None, ids, type_=NullType(), expanding=True))] if ids else []
 
     # --- time ---------------------------------------------------------------------------------------------
 
@@ -135,7 +148,7 @@ class TableQueue:
 
     def due(self, db: SqlContext) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed."""
-        return [*self.ready(db), *self._has_passed(db, "lease")]
+        return [*self.ready(db), *self._has_passed(db, "lease"), *self._has_readable_id()]
 
     def ready(self, db: SqlContext) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed, or are running."""
@@ -147,7 +160,12 @@ class TableQueue:
         return (
             None
             if self._has_attempts_left is None
-            else [*self.open, sa.not_(self._has_attempts_left), *self._has_passed(db, "lease")]
+            else [
+                *self.open,
+                sa.not_(self._has_attempts_left),
+                *self._has_passed(db, "lease"),
+                *self._has_readable_id(),
+            ]
         )
 
     @cached_property
@@ -284,6 +302,11 @@ class TableQueue:
                 if value is not None:
                     there.add(value)
         return skip
+
+    def skip_unreadable_id(self, stored: Any) -> None:
+        """Leave out the row with this `stored_id` from now on, and log that once."""
+        self.unreadable_ids |= {stored}  # a new set, because other threads may be reading it
+        log_unreadable(self._db, f"{self.table.name} with id {shown(stored)}", "its id")
 
     def without_refused(self, skip: Skip) -> Skip:
         """Return `skip` plus the currently delayed rows, including those that the table just rejected."""

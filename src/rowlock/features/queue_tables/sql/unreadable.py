@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read
+from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read, read_ids
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.batched import batched
 from rowlock.model.validation import shown
@@ -23,7 +23,8 @@ def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlCo
     queue, found = TableQueue(db, subscription, Timing(0, 0)), list[str]()
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
-            ids = conn.scalars(sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows)).all()
+            ids = read_ids(conn, queue, sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows))
+            found += sorted(map(shown, queue.unreadable_ids))
             for page in batched(ids, MAX_CHECKED):
                 rows = read(conn, queue, sa.select(*queue.columns).where(by_ids(db, queue, page)).order_by(queue.id))
                 found += [shown(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
