@@ -67,7 +67,7 @@ class Lifecycle:
 
     def _start_worker(self, worker: Any) -> None:
         # Each of Celery's fixups for Django is a receiver, too.
-        receivers = len(signals.worker_init.receivers) + len(signals.celeryd_init.receivers)
+        receivers = sum(len(signal.receivers or ()) for signal in (signals.worker_init, signals.celeryd_init))
         if self._jobs.uses_processes and receivers > len(self._django_fixups()):
             log.log(
                 logging.INFO if signals.worker_process_init.receivers else logging.WARNING,
