@@ -261,6 +261,7 @@ def test_misuse_makes_the_job_dead_at_once_and_says_why(shop: Shop, monkeypatch:
         "give a Signal": lambda ctx: ctx.wait_signal("a", "approval", timeout=1),
         "add keep_result": lambda ctx: ctx.child("a", forgetful.prepare()),
         "at least as long": lambda ctx: ctx.children("a", [brief.using(key="k").prepare(), brief.prepare()]),
+        "use ctx.child": lambda ctx: ctx.children("a", shop.day.prepare(1)),
         "job.prepare": lambda ctx: ctx.child("a", forgetful),
         "or a debounce": lambda ctx: ctx.child("a", shop.day.using(key="k", debounce=1).prepare(1)),
         "wait for itself": lambda ctx: ctx.child("a", order.using(key=ctx.key).prepare("")),
@@ -481,6 +482,21 @@ def test_a_final_failure_in_a_task_group_is_not_retried(shop: Shop) -> None:  # 
     ids = [order.enqueue(waits).id for waits in (False, True)]
     assert ([shop.run(id) for id in ids], shop.calls) == (["dead", "dead"], ["work"])
     assert (shop.t.jobs.get(ids[1]).attempt, shop.t.steps(ids[1])["a"].status) == (1, "again")
+
+
+@only_logic
+def test_dead_in_an_exception_group_is_not_retried(shop: Shop) -> None:  # contract: U5
+    def work(who: str) -> None:
+        shop.calls.append(who)
+        raise ExceptionGroup("tasks", [OSError(), ExceptionGroup("inner", [Dead("card refused")])])
+
+    @shop.job()
+    def order(ctx: Context, in_step: bool) -> None:
+        ctx.step("a", work, "step") if in_step else work("handler")
+
+    ids = [order.enqueue(in_step).id for in_step in (True, False)]
+    assert ([shop.run(id, 2) for id in ids], sorted(shop.calls)) == (["dead", "dead"], ["handler", "step"])
+    assert shop.t.jobs.get(ids[0]).error_summary == "card refused"
 
 
 @pytest.mark.databases("postgresql", reason="U4: it needs a deferred constraint")
@@ -875,6 +891,46 @@ def test_a_replay_right_after_a_cancel_misses_no_child(shop: Shop, is_running: b
         end = "state = 'cancelled', error_category = 'cancelled', finished_at = created_at, lease_expires_at = NULL"
         shop.execute(f"UPDATE rowlock_job SET {end} WHERE id = {child}")
     assert (shop.run(id, 2), shop.calls) == ("succeeded", [1])
+
+
+def test_a_second_cancel_right_after_a_replay_reaches_the_children(shop: Shop) -> None:  # contract: U11
+    t = shop.t
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.children("c", [shop.day.prepare(1), shop.day.using(delay="15m").prepare(2)])
+
+    shop.broken, id = {1}, order.enqueue().id
+    t.drain()
+    for change in (t.jobs.cancel, t.jobs.replay, t.jobs.cancel):
+        change(id)
+    assert (shop.run(id), t.steps(id)["c"].children) == ("cancelled", {"dead": 1, "cancelled": 1})
+    shop.broken = set()
+    t.jobs.replay(id)
+    assert (shop.run(id, 2), shop.calls) == ("succeeded", [1, 2])
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_removed_wait_for_children_passes_on_a_cancel_until_they_end(shop: Shop, is_cancelled: bool) -> None:
+    # contract: U11, U12
+    t, has_child = shop.t, True
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        if has_child:
+            ctx.child("c", shop.day.using(delay="15m").prepare(1))
+        ctx.sleep("rest", "1d")
+
+    shop.run(id := order.enqueue().id)
+    has_child = False
+    t.jobs.run_now(id)
+    t.drain()
+    if is_cancelled:
+        t.jobs.cancel(id)
+    shop.run(id, 2)
+    step = t.steps(id)["c"]
+    assert (step.status, *step.children) == (("again", "cancelled") if is_cancelled else ("skipped", "succeeded"))
+    assert t.steps(id)["rest"].status == "waiting"
 
 
 def test_a_replay_of_a_parent_replays_only_its_failed_children(shop: Shop) -> None:  # contract: U11

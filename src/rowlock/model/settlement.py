@@ -225,16 +225,19 @@ def decide(
             return Settlement(id, token, State.PENDING, "interrupted", refund=True, handed_back=started)
 
 
+_FINAL = frozenset(map(class_path, (ResultError, StepError, StepFailed, Dead)))
+"""The errors after which a retry would only repeat the work. They also count as members of an exception group."""
+
+
 def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
     """Return whether an error allows another attempt. `retry_on` doesn't apply to outcomes or a crashed process.
 
     Classes are compared by name, because not every exception can be sent from a handler process to the worker.
     """
-    if issubclass(type(error), ResultError | StepError | StepFailed):  # a retry would only repeat the work
-        return False
-    if retry_on is None or issubclass(type(error), Outcome | HandlerKilled):
+    if issubclass(type(error), Outcome | HandlerKilled):
         return True
-    return not class_paths(error).isdisjoint(map(class_path, retry_on))
+    paths = class_paths(error)
+    return paths.isdisjoint(_FINAL) and (retry_on is None or not paths.isdisjoint(map(class_path, retry_on)))
 
 
 def is_outcome(value: object) -> bool:

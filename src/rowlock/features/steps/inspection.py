@@ -118,7 +118,7 @@ def _info(row: Any, job_state: str, children: Mapping[str, int], *, values: bool
         status=StepStatus.SKIPPED.value if is_skipped else row.status,
         started_at=row.started_at,
         saved_at=row.saved_at,
-        until=row.until,
+        until=None if row.kind == StepKind.CHILDREN else row.until,
         signal=row.signal_name or None,
         batch=row.batch,
         children=children,
@@ -135,7 +135,7 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
         return None
     [step] = rows
     facts: dict[str, object] = {"step": step.name, "until": step.until}
-    if step.until is None:
+    if step.kind == StepKind.CHILDREN:
         states = Counter(
             {row.job_state: row.jobs for row in fetch(conn, _CHILDREN, {"id": id}) if row.batch == step.batch}
         )

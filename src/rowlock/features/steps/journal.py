@@ -114,7 +114,9 @@ class Journal:
         if context.stopping or (self.has_checkpoint and self.record.suspect):
             self.leave(Snooze(timedelta(0)))
         for wait in list(self._unreached.values()):  # a deploy has removed it, or has put this step before it
-            yield from self.save(wait._replace(status=StepStatus.SKIPPED))
+            # A cancel reaches only the children of a waiting step. Their end wakes the job, which then skips it.
+            if wait.batch not in self.open_batches:
+                yield from self.save(wait._replace(status=StepStatus.SKIPPED))
             self._unreached.pop(wait.name, None)
 
     def save(self, step: Checkpoint) -> Operation[None]:

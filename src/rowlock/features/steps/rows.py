@@ -91,7 +91,7 @@ class Checkpoint(NamedTuple):
     signal_name: str | None = None
     """The name of the signal that ends the wait."""
     until: datetime | None = None
-    """When a sleep ends, or a wait for a signal times out."""
+    """When a sleep ends, or a wait for a signal times out. A wait for children has it only after a replay."""
     batch: int | None = None
 
     @property

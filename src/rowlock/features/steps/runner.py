@@ -43,6 +43,7 @@ from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
 
 T = TypeVar("T")
+E = TypeVar("E", bound=Exception)
 RETRY_S = 0.25
 """The pause before a statement is sent again in an outage."""
 WHAT = "a step"
@@ -218,6 +219,7 @@ class StepRunner:
                 self._running.join(None)
 
     def _fail(self, step: Checkpoint, error: Exception, *, is_outage: bool = False) -> NoReturn:
+        error = _first_in(error, Dead) or error
         if not is_outcome(error):
             error.add_note(f"in step {step.name!r}")
         if is_outage or not self._is_final(error):
@@ -298,7 +300,7 @@ class StepRunner:
         """Return or raise the attempt's result, given what the handler returned or raised."""
         self._has_ended = True
         _raise_interruption(error)
-        error = _failure_in(error) or error
+        error = _first_in(error, StepFailed) or error
         for step in self._ended_waits(value, error):
             self._run(partial(self._journal.save, step))
         return self._result(value, error)
@@ -307,7 +309,7 @@ class StepRunner:
         """`end` for async code. It first lets parallel steps finish."""
         self._has_ended = True  # first, or a parallel branch's next step would save the failure as caught
         _raise_interruption(error)
-        error = _failure_in(error) or error
+        error = _first_in(error, StepFailed) or error
         while self._active:
             self._idle = asyncio.Event()
             await self._idle.wait()
@@ -362,12 +364,12 @@ def _unless_outcome(value: Any) -> Any:
     return value
 
 
-def _failure_in(error: BaseException | None) -> StepFailed | None:
-    """Return the first `StepFailed` in an exception group, such as a `TaskGroup` raises. A group would be retried."""
+def _first_in(error: BaseException | None, kind: type[E]) -> E | None:
+    """Return the error if it is of this kind, or the first such member of a group, as a `TaskGroup` raises it."""
     if isinstance(error, BaseExceptionGroup):
         members = cast("BaseExceptionGroup[BaseException]", error).exceptions
-        return next(filter(None, map(_failure_in, members)), None)
-    return error if isinstance(error, StepFailed) else None
+        return next(filter(None, (_first_in(each, kind) for each in members)), None)
+    return error if isinstance(error, kind) else None
 
 
 def _raise_interruption(error: BaseException | None) -> None:

@@ -148,9 +148,7 @@ def send(conn: Connection, db: SqlContext, id: int, name: str, value: str, dedup
 
 def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     """Let the sleeps of these locked jobs end now."""
-    sleeping = [_s.kind == StepKind.SLEEP.value, _s.status == StepStatus.WAITING.value]
-    if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *sleeping)).scalars().all():
-        conn.execute(schema.step.update().where(_s.job_id.in_(found), *sleeping).values(until=database_now(conn, db)))
+    _end_waits(conn, db, ids, StepKind.SLEEP)
 
 
 def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
@@ -162,15 +160,20 @@ def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
 
 
 def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
-    """Let these replayed jobs replay their failed children, even if no worker had noticed their cancel yet."""
-    member, job = schema.batch_job.c, schema.job.c
-    failed = select(member.job_id).where(
-        member.batch == _s.batch, job.id == member.job_id, job.state.in_([State.DEAD.value, State.CANCELLED.value])
-    )
-    waiting = [_s.kind == StepKind.CHILDREN.value, _s.status == StepStatus.WAITING.value]
-    if found := conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), *waiting, failed.exists())).all():
-        conn.execute(schema.step.update().where(_s.job_id.in_(found), *waiting).values(status=StepStatus.AGAIN.value))
+    """End the waits of these replayed jobs for children, so that their next attempts replay the failed ones.
+
+    No worker has passed on the cancel of such a job yet. The step stays waiting, so that a second cancel is found.
+    """
+    if found := _end_waits(conn, db, ids, StepKind.CHILDREN):
         _make_due(conn, db, found)
+
+
+def _end_waits(conn: Connection, db: SqlContext, ids: Sequence[int], kind: StepKind) -> Sequence[int]:
+    """Let the waits of one kind end now. Return the jobs that have one."""
+    waiting = [_s.kind == kind.value, _s.status == StepStatus.WAITING.value]
+    if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *waiting)).scalars().all():
+        conn.execute(schema.step.update().where(_s.job_id.in_(found), *waiting).values(until=database_now(conn, db)))
+    return found
 
 
 def _make_due(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:

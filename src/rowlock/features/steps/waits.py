@@ -137,12 +137,12 @@ class Waiting:
             return []
         if (batch := step.batch) is None:
             return []
+        if step.status is StepStatus.AGAIN or step.until is not None:  # the job has been replayed
+            yield from self._wait_again(step, Replay(self._db, KnownVersions(self._app, self._db)))
         if step.status is StepStatus.WAITING and batch in journal.open_batches:
             if self._is_retry:
                 yield from journal.save(step)
             self._leave(MAX_DELAY)
-        if step.status is StepStatus.AGAIN:
-            yield from self._wait_again(step, Replay(self._db, KnownVersions(self._app, self._db)))
         if batch not in journal.members:
             journal.members = yield own(lambda conn: children.members(conn, journal.record.id))
         members = journal.members.get(batch, {})
@@ -183,7 +183,9 @@ class Waiting:
             self._app._enqueued(db, job, started.requests[job], results)
         self._leave(MAX_DELAY)
 
-    def _checked(self, given: Iterable[Any]) -> list[Call]:
+    def _checked(self, given: Iterable[Any] | Call) -> list[Call]:
+        if isinstance(given, Call):
+            raise StepError(f"step {self._name!r} is given one call; give a list of calls, or use ctx.child")
         calls: list[Call] = list(islice(given, MAX_CHILDREN + 1))
         try:
             if len(calls) > MAX_CHILDREN:
@@ -217,7 +219,7 @@ class Waiting:
                 raise ArgumentError(f'child {job.name!r} returns a value that isn\'t kept; add keep_result="1h" to it')
 
     def _wait_again(self, step: Checkpoint, replay: Replay | None) -> Operation[None]:
-        journal, waiting = self._journal, step._replace(status=StepStatus.WAITING)
+        journal, waiting = self._journal, step._replace(status=StepStatus.WAITING, until=None)
         try:
             yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
         except children.StillCancelling:
