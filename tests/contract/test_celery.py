@@ -331,6 +331,19 @@ def test_inspect_and_purge(shop: Shop):
         shop.celery.control.pool_grow()
 
 
+@on_sqlite
+@pytest.mark.parametrize("page", [1, 10])
+def test_purge_skips_the_tasks_that_dont_wait(shop: Shop, monkeypatch, page):
+    # contract: Y4
+    monkeypatch.setattr("rowlock.celery.transport._PAGE", page, raising=False)
+    shop.task()(get).delay(1)
+    shop.celery.send_task("celery.accumulate")
+    cancel, names = type(shop.app.jobs).cancel, []
+    monkeypatch.setattr(type(shop.app.jobs), "cancel", lambda *a, **k: names.append(k["job"]) or cancel(*a, **k))
+    assert shop.celery.control.purge() == 2
+    assert page == 1 or names == ["celery.accumulate", "get"]
+
+
 def test_a_transactional_task_keeps_its_retry_and_its_error_callback(shop: Shop, engine):
     # contract: Y5
     with engine.begin() as connection:

@@ -16,6 +16,7 @@ from rowlock.celery.publisher import Publisher
 from rowlock.errors import EnqueueValueError
 
 NAME = "rowlock"
+_PAGE = 1_000
 TRANSPORT_ALIASES[NAME] = f"{__name__}:Transport"
 
 
@@ -70,7 +71,10 @@ class Channel(virtual.Channel):
         """Cancel the queue's waiting tasks. Plain jobs in it stay."""
         jobs = self._publisher.jobs
         jobs.app.load()
-        names = [name for name in jobs.app.declared_jobs if name in jobs]
+        # Each name costs a few transactions, and an application can have hundreds.
+        waiting = jobs.app.jobs.list(state="pending", queue=queue, limit=_PAGE)
+        candidates = {each.job for each in waiting.items} if waiting.next is None else set(jobs.app.declared_jobs)
+        names = sorted(name for name in candidates if name in jobs)
         return sum(jobs.app.jobs.cancel(state="pending", queue=queue, job=name, by="celery").count for name in names)
 
     def _queue_of(self, exchange: str, routing_key: str) -> str:
