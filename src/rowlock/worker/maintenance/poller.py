@@ -50,4 +50,6 @@ class Poller(Service):
                 return max(RETRY_S, self._poll_s)
         for (service, pause, _), wait_s in zip(asking, waits, strict=True):
             service.probed(pause, wait_s, polled_at)
-        return self._poll_s
+        # Count from the start of this round. Services count from the end of theirs, so one that polls for itself at the
+        # same time falls out of step. Otherwise its pause would always end before its probe returns.
+        return max(self._poll_s / 2, polled_at + self._poll_s - monotonic())

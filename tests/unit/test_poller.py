@@ -1,0 +1,77 @@
+"""The shared poll takes over the polls of an idle service, whatever their timing (K3)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import selectors
+from typing import Any
+
+import pytest
+
+from rowlock.store.probes import Probe
+from rowlock.worker import background_service
+from rowlock.worker.maintenance import poller
+from rowlock.worker.monitoring.events import Events, Hooks
+from rowlock.worker.monitoring.health import Health
+from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+from rowlock.worker.timeouts import end_all
+from support.scripted import ScriptedDatabase
+
+POLL_S = 0.25
+
+
+class SimulatedTime(selectors.SelectSelector):
+    """A selector that moves a clock instead of waiting."""
+
+    now = 0.0
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        self.now += timeout or 0.0
+        return []
+
+
+class Idle(background_service.Service):
+    """A service that never finds work."""
+
+    rounds = 0
+
+    def __init__(self, db: Any, health: ServiceHealth, statement_s: float) -> None:
+        super().__init__(db, health)
+        self._statement_s = statement_s
+
+    def probe(self) -> Probe:
+        return Probe(["SELECT NULL"])
+
+    async def work(self) -> float:
+        self.rounds += 1
+        await asyncio.sleep(self._statement_s)
+        return POLL_S
+
+
+@pytest.mark.parametrize("statement_s", [0.002, 0.03, 0.1])
+@pytest.mark.parametrize("lag", [0.5, 1.5])
+def test_a_service_in_step_with_the_poller_stops_polling(
+    statement_s: float, lag: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: K3
+    db: Any = ScriptedDatabase(seconds_until_work=lambda probes: asyncio.sleep(statement_s, [math.inf] * len(probes)))
+    outage, health, clock = Outage(db, Events(Hooks())), Health(), SimulatedTime()
+    service = Idle(db, ServiceHealth(outage, health.beat("idle")), statement_s)
+    shared = poller.Poller(db, ServiceHealth(outage, health.beat("poller")), [service], poll_s=POLL_S)
+
+    async def run_for_100_polls() -> None:
+        tasks = [asyncio.create_task(service.run())]
+        await asyncio.sleep(lag * statement_s)
+        tasks.append(asyncio.create_task(shared.run()))
+        await asyncio.sleep(100 * POLL_S)
+        await end_all(tasks)
+
+    loop = asyncio.SelectorEventLoop(clock)
+    monkeypatch.setattr(loop, "time", lambda: clock.now)
+    for module in (background_service, poller):
+        monkeypatch.setattr(module, "monotonic", loop.time)
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(run_for_100_polls())
+    assert service.rounds <= 5
+    assert len(db.called("seconds_until_work")) <= 100
