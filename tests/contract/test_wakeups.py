@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, JobGroup, Lease, QueueTable
 from rowlock.store import schema, wakeups
+from rowlock.store.dialects.postgresql.notifications import LibpqNotifications
 from rowlock.worker.claim.producer import LeaseClaimer
 from rowlock.worker.maintenance import listener
 from rowlock.worker.process.serve import workers
@@ -243,6 +244,27 @@ async def test_a_worker_listens_and_polls_again_after_a_lost_connection(
         [again] = listening(engine)
         assert again != session
         assert there.app.health()["status"] == "ok"
+
+
+@POSTGRESQL
+async def test_the_listener_reports_a_failed_read_and_reconnects(
+    program: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: K4
+    monkeypatch.setattr(listener, "IDLE_HEARTBEAT_S", NEVER_MS / 1000)
+    here, there = program(), program()
+
+    def fail_once(self: LibpqNotifications) -> None:
+        monkeypatch.setattr(LibpqNotifications, "poll", poll)
+        poll(self)
+        raise ValueError("unreadable")
+
+    poll = LibpqNotifications.poll
+    async with there.resting_worker():
+        monkeypatch.setattr(LibpqNotifications, "poll", fail_once)
+        here.note.enqueue(1)
+        await there.until_ran(1)
+        assert there.app.health()["loops"]["listener"]["failures"] == 1
 
 
 @POSTGRESQL

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
-USED_AT = "rowlock_used"
-"""The key in a connection's `info` for the monotonic time of its last use."""
 POOL_SIZE, POOL_OVERFLOW = 5, 10
 MADE_AT = "rowlock_made"
 """The entry in a connection's `info` for the monotonic time at which it was opened."""
+USED_AT = "rowlock_used"
+"""The entry for the monotonic time of its last use."""
 
 
 class PoolerFound(Exception):  # noqa: N818 - control flow, not an error

@@ -105,9 +105,10 @@ class Listener(Service):
         """Wake the notified queues. If `work` did that, the socket would stay readable and cause a second round."""
         try:
             notified = signals.poll()
-        except Exception:  # noqa: BLE001 - `work` fails in the same way, and reconnects
-            self._unwatch()  # at once, because the driver may have closed the socket
-            self.wake()
+        except Exception as error:  # noqa: BLE001 - reconnect after any error, as in `work`
+            self._resources.loop.call_later(RETRY_S, self.wake)
+            self._close()
+            self.health.beat.failed(error)
         else:
             self._dispatch(notified)
 
@@ -144,14 +145,11 @@ class Listener(Service):
 
     def _close(self) -> None:
         signals, self._signals = self._signals, None
-        self._unwatch()
-        if signals is not None:
-            signals.close()
-
-    def _unwatch(self) -> None:
         watched, self._watched = self._watched, None
         if watched is not None:
             self._resources.loop.remove_reader(watched)
+        if signals is not None:
+            signals.close()
 
     def _enqueued_here(self, wake: Wake, queues: Collection[str]) -> None:
         self._resources.threads.call(partial(wake, queues))
