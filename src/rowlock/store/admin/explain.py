@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import Row, and_, func, or_, select
+from sqlalchemy import Row, and_, func, or_, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
@@ -310,7 +310,7 @@ def _before(conn: Connection, record: JobRecord, now: datetime) -> int:
     earlier = and_(c.priority == record.priority, c.run_at < record.run_at)
     found = (
         select(c.id)
-        .where(c.queue == record.queue, c.state == State.PENDING.value, c.run_at <= now)
+        .where(c.queue == record.queue, text("state = 'pending'"), c.run_at <= now)  # a literal, for the index
         .where(or_(c.priority < record.priority, earlier, same), c.attempt < c.max_attempts)
         .limit(MAX_BEFORE)
         .subquery()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from sqlalchemy import ColumnElement, func, or_, select
+from sqlalchemy import ColumnElement, func, or_, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import ArgumentError, NotFound, TransactionMisuse
@@ -77,7 +77,7 @@ def _reopen(conn: Connection, db: SqlContext, limit: str) -> None:
 def left_over(conn: Connection, db: SqlContext, jobs: Collection[str], known: Collection[str]) -> list[str]:
     """Return the limits that pending jobs of these names still use, but that aren't in `known`."""
     c = schema.job.c
-    pending = select(c.id).where(c.state == "pending", c.job.in_(jobs)).limit(1)
+    pending = select(c.id).where(text("state = 'pending'"), c.job.in_(jobs)).limit(1)  # a literal, for the index
     others = [name for name in read_numbers(conn, db) if name not in known]
     return [name for name in others if conn.execute(pending.where(_is_of(c.limit_name, name))).first()]
 

@@ -148,10 +148,12 @@ def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) ->
     """Count the jobs with these names that are blocked as unknown or mismatched, by version."""
     c = schema.job.c
     categories = (ErrorCategory.UNKNOWN_JOB.value, ErrorCategory.SCHEMA_MISMATCH.value)
+    # A bound state would rule out the partial index. SQLite also needs the index's own condition.
+    blocked = text("state = 'blocked' AND state IN ('dead', 'blocked', 'cancelled')")
     rows = fetch(
         conn,
         select(c.job, c.fingerprint, func.count().label("n"))
-        .where(c.state == State.BLOCKED.value, c.error_category.in_(categories), c.job.in_(jobs))
+        .where(blocked, c.error_category.in_(categories), c.job.in_(jobs))
         .group_by(c.job, c.fingerprint),
     )
     return [(JobVersion(row.job, row.fingerprint), row.n) for row in rows]

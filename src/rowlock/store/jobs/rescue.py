@@ -73,7 +73,7 @@ def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:
     """End the leases of workers that are certainly dead, so that `rescue` finds their records at once."""
     write_end(conn, db, workers)
     c = schema.job.c
-    held = (c.state == State.RUNNING.value, c.claimed_by.in_(workers))
+    held = (text("state = 'running'"), c.claimed_by.in_(workers))  # a literal, for the index
     # Select the ids first, or MySQL would lock every running job. The UPDATE rechecks the owner.
     if ids := [row.id for row in fetch(conn, select(c.id).where(*held))]:
         conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
