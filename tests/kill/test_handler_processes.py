@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import sqlalchemy as sa
 
@@ -245,6 +246,44 @@ def work(ctx: Context) -> None:
     os.kill(first.pid, signal.SIGKILL if how == "killed" else signal.SIGSTOP)
     kit.module.work.enqueue()
     Table(engine).wait(lambda rows: [row.state for row in rows] == ["succeeded"] * 2, story=kit.story)
+
+
+# contract: R3
+@pytest.mark.databases("sqlite", reason="R3: the database has no part in it")
+@pytest.mark.parametrize("when", ["before the call is sent", "with the call unread"])
+def test_a_process_that_dies_after_its_last_reply_costs_no_attempt(kill_kit: Any, engine: sa.Engine, when: str) -> None:
+    kit = kill_kit(
+        HEAD
+        + """
+from rowlock.worker.handler_processes.process import HandlerProcess
+
+async def answered(self):
+    return True
+
+HandlerProcess.ping = answered
+
+@jobs.job(name="work", max_attempts=1, timeout=60, executor="process")
+def work(ctx: Context) -> None:
+    note("work", ctx)
+""",
+        job=JOB,
+    )
+    kit.module.work.enqueue()
+    kit.start()
+    [first] = kit.wait_for("work", timeout=60)
+    Table(engine).wait(lambda rows: rows[0].state == "succeeded")
+    if when == "with the call unread":
+        os.kill(first.pid, signal.SIGSTOP)
+        wait_until(lambda: psutil.Process(first.pid).status() == psutil.STATUS_STOPPED)
+        kit.module.work.enqueue()
+        Table(engine).wait(lambda rows: rows[1].state == "running")
+        os.kill(first.pid, signal.SIGKILL)
+    else:
+        os.kill(first.pid, signal.SIGKILL)
+        wait_until(lambda: is_gone(first.pid))
+        kit.module.work.enqueue()
+    wait_until(lambda: Table(engine).rows()[1].state in ("succeeded", "dead"), 60, kit.story)
+    assert [(row.state, row.attempt) for row in Table(engine).rows()] == [("succeeded", 1)] * 2
 
 
 # contract: R3, C4

@@ -54,6 +54,9 @@ def test_a_handler_process_that_has_grown_flushes_and_is_replaced(kill_kit: Any,
     kit = kill_kit(
         """
 import atexit
+from rowlock.worker.handler_processes import process
+
+process.REPLY_TIMEOUT_S = 60  # the flush competes with the next process's imports
 leak = []
 
 @jobs.job(name="work", max_attempts=1, timeout=60, executor="process")
@@ -65,8 +68,8 @@ def work(mb: int) -> None:
         job={"workers": 1},
     )
     kit.module.work.enqueue_many([200, 0])
-    supervisor = kit.start("--max-memory=200")
-    first, second = kit.wait_for("work", 2)
+    supervisor = kit.start("--max-memory=200").ready(60)
+    first, second = kit.wait_for("work", 2, timeout=60)  # two more processes import the program, one after the other
     assert first.pid != second.pid
     assert f"handler process {first.pid} is replaced: it uses" in supervisor.stderr
     wait_until(lambda: is_gone(first.pid))

@@ -64,6 +64,10 @@ class Cause(NamedTuple):
 NO_CAUSE = Cause()
 
 
+class NotReceivedError(Exception):
+    """A handler process died before it read the call, so the handler hasn't started."""
+
+
 class Attempt:
     """One run of a handler for one record.
 
@@ -247,6 +251,8 @@ class Attempt:
         if self.cancelled:
             # If the handler didn't complete the work, the record is cancelled, whatever stopped the handler.
             return Cancelled() if late or self._stray is not None else _completed(value, error) or Cancelled()
+        if isinstance(error, NotReceivedError):
+            return Interrupted()
         if self.stop is StopReason.SHUTDOWN and error is not None and not is_outcome(error):
             return Interrupted(started=True)
         if late:

@@ -12,22 +12,19 @@ import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from rowlock.errors import HandlerKilled
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
 from rowlock.model.error_text import CLASSES, LOCATION
 from rowlock.model.payload.fingerprint import without_marks
+from rowlock.worker.attempts.attempt import Attempt, NotReceivedError
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_tree
 from rowlock.worker.handler_processes.messages import Call, Checkpointed, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.threads import ThreadCall, Threads
-
-if TYPE_CHECKING:
-    from rowlock.worker.attempts.attempt import Attempt
 
 START_S = 60.0
 """How long a process may take to import the application."""
@@ -147,13 +144,16 @@ class HandlerProcess:
 
     def _answer(self, message: Setup | Call | Flush | Ping, attempt: Attempt | None) -> Ended:
         """Send a message, and return the answer. This can take as long as the handler, or forever."""
+        has_replied = False
         try:
             with self._sending:
                 self._socket.sendall(pickle.dumps(message))
             if attempt is not None and (context := attempt.context()).stopping:
                 self._send_stop(context.stop_reason)
             while True:
-                match pickle.load(self._from_process):  # noqa: S301 - sent by our own child process
+                reply = pickle.load(self._from_process)  # noqa: S301 - sent by our own child process
+                has_replied = True  # from now on, a ConnectionError can also come from a logging handler
+                match reply:
                     case Ended() as ended:
                         return ended
                     case Attachment() as attachment if attempt is not None:
@@ -164,8 +164,13 @@ class HandlerProcess:
                         logged.write()
                     case _:
                         pass
-        except (OSError, EOFError, pickle.UnpicklingError):
+        except (OSError, EOFError, pickle.UnpicklingError) as error:
             self.kill("")
+            # A send fails if the process is gone, and Linux resets the socket if it dies with a message unread. Without
+            # a `Stop`, that message is the call. A first call always counts, or a job could be requeued forever.
+            is_unread = isinstance(error, ConnectionError) and not has_replied
+            if is_unread and attempt is not None and not attempt.context().stopping and self.runs > 1:
+                raise NotReceivedError from None
             how = f"it {describe_exit(self._process.wait())}"
             raise HandlerKilled(f"the handler's process is gone: {self._why or how}") from None
 
