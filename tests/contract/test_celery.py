@@ -36,6 +36,7 @@ from rowlock.errors import (
     SettingsError,
     TransactionMisuse,
 )
+from rowlock.model.error_text import frames_of
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
 from support.waiting import BOUND, wait_until
@@ -493,6 +494,14 @@ def test_countdowns_and_expiry_dont_depend_on_the_databases_clock(shop: Shop):
     assert (tries, expiring.state) == ([0, 1], "REVOKED")
 
 
+@on_sqlite
+def test_an_eta_can_be_later_than_the_longest_delay(shop: Shop):
+    # contract: Y2
+    eta = datetime(2199, 1, 1, tzinfo=UTC)
+    shop.celery.send_task("some day", eta=eta)
+    assert [job.run_at for job in shop.jobs()] == [eta]
+
+
 @pytest.mark.parametrize(
     ("settings", "options", "advice"),
     [
@@ -663,12 +672,19 @@ def test_a_late_revoke_neither_stops_a_task_nor_overwrites_its_result(shop: Shop
 
 
 @on_sqlite
-@pytest.mark.parametrize("wanted", [False, True])
-def test_celerys_line_for_each_task_is_logged_on_request(shop: Shop, caplog, wanted):
+@pytest.mark.parametrize("wanted", [None, "at import", "in a receiver"])
+def test_celerys_line_for_each_task_is_logged_on_request(shop: Shop, caplog, request, wanted):
     # contract: Y2
     caplog.set_level(logging.NOTSET, "celery.app.trace")
-    caplog.set_level(logging.INFO if wanted else logging.NOTSET, "celery")
+    caplog.set_level(logging.INFO if wanted == "at import" else logging.NOTSET, "celery")
     caplog.set_level(logging.INFO)
+
+    def configure(**_):
+        if wanted == "in a receiver":
+            logging.getLogger("celery").setLevel(logging.INFO)
+
+    signals.setup_logging.connect(configure)
+    request.addfinalizer(lambda: signals.setup_logging.disconnect(configure))
 
     @shop.task()
     def token():
@@ -676,7 +692,22 @@ def test_celerys_line_for_each_task_is_logged_on_request(shop: Shop, caplog, wan
 
     with shop.app.worker_thread():
         get(token.delay())
-    assert ("returned value" in caplog.text) == wanted
+    assert ("returned value" in caplog.text) == bool(wanted)
+
+
+@on_sqlite
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": (KeyError,), "max_retries": 0}], ids=["plain", "autoretry"])
+def test_a_failures_location_begins_at_the_task(shop: Shop, options):
+    # contract: Y2
+    @shop.task(**options)
+    def fails():
+        raise KeyError
+
+    fails.delay()
+    with shop.app.worker_thread():
+        shop.idle()
+    [attempt] = shop.app.jobs.attempts(shop.jobs()[0].id)
+    assert [frame.rpartition(" ")[2] for frame in frames_of(attempt.error_location)] == ["fails"]
 
 
 @on_sqlite

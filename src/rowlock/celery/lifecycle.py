@@ -113,7 +113,6 @@ class Lifecycle:
         atexit.register(signals.worker_process_shutdown.send, None, pid=os.getpid(), exitcode=0)
 
     def _prepare_tracing(self) -> None:
-        _silence_tracer()
         self._celery.loader.init_worker()
         trace.setup_worker_optimizations(self._celery, hostname())
 
@@ -150,3 +149,4 @@ def _send_logging_signals() -> None:
     if not signals.setup_logging.send(None, **options):
         signals.after_setup_logger.send(None, logger=root, **options)
         signals.after_setup_task_logger.send(None, logger=task_logger, **options)
+    _silence_tracer()

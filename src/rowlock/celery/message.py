@@ -18,6 +18,8 @@ from rowlock.errors import EncodeError
 
 JSON = "application/json"
 PICKLE = "application/x-python-serialize"
+_LONGEST_DELAY = timedelta(days=3_650)
+"""An enqueue takes a later start only as `run_at`."""
 _ONLY_FOR_BROKERS = ("delivery_info", "delivery_mode", "delivery_tag", "body_encoding", "expiration")
 
 
@@ -92,16 +94,17 @@ class TaskMessage(NamedTuple):
         """The task's id. Its retries have the same one."""
         return str(self.headers["id"])
 
-    def delay(self, celery: Any) -> timedelta | None:
-        """Return how long the message waits, or None. Celery revokes a task when it expires.
+    def timing(self, celery: Any) -> dict[str, Any]:
+        """Return the enqueue's option for when the message is due, if any. Celery revokes a task when it expires.
 
         Celery has turned a countdown into a time by this machine's clock. The database's, or a test's, may differ.
         """
         eta, expires = (maybe_iso8601(self.headers.get(name)) for name in ("eta", "expires"))
         if eta is None:
-            return None
+            return {}
         due = min(maybe_make_aware(time, celery.timezone) for time in (eta, expires) if time is not None)
-        return max(due - datetime.now(UTC), timedelta(0))
+        delay = due - datetime.now(UTC)
+        return {"delay": delay} if delay <= _LONGEST_DELAY else {"run_at": due}
 
     def arguments(self) -> tuple[list[Any], dict[str, Any]]:
         """Return the decoded arguments."""

@@ -102,7 +102,7 @@ class Publisher:
     def prepare(self, message: TaskMessage, key: str) -> Call:
         """Return the call that stores a message. Raises EncodeError and EnqueueValueError."""
         jobs = self.jobs
-        options: dict[str, Any] = {"key": key, "delay": message.delay(jobs.celery)}
+        options: dict[str, Any] = {"key": key, **message.timing(jobs.celery)}
         if message.task in jobs.app.declared_jobs and message.task not in jobs:
             return self._prepare_plain(message, options)
         own = jobs[message.task]

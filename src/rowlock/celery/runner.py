@@ -106,7 +106,7 @@ class Runner:
             return Dead(f"the task raised {type(error).__name__}")
         with suppress(Exception):  # a frozen dataclass takes no note
             error.add_note(f"{_NOTE}{request.id}")
-        raise error
+        raise _without_tracer(error)
 
     def _rejected(self, own: TaskJob, stored: Stored, request: Any, rejection: Any) -> Outcome:
         if rejection.requeue and own.task.acks_late:
@@ -185,6 +185,14 @@ def _lower_repeated_error(line: logging.LogRecord) -> bool:
     if any(_NOTE in note for note in getattr(error, "__notes__", ())):
         line.levelno, line.levelname = logging.WARNING, "WARNING"
     return True
+
+
+def _without_tracer(error: BaseException) -> BaseException:
+    """Start the traceback at the task. The package of its first frame counts as the user's code in a job's location."""
+    first = error.__traceback__
+    while first and first.tb_next and str(first.tb_frame.f_globals.get("__name__")).startswith("celery."):
+        first = first.tb_next
+    return error.with_traceback(first)
 
 
 def _info(error: Exception) -> Any:
