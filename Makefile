@@ -25,7 +25,7 @@ SUITE=citus             the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
 SUITE=citus-statements  the core tests with Citus's statements, on plain PostgreSQL
 These need micromamba:
 SUITE=lowest            the core tests with the lowest allowed dependencies
-SUITE=matrix            the oldest and newest Python, PostgreSQL, MySQL and dependencies; LEGS="…" picks some
+SUITE=matrix            the oldest and newest Python, PostgreSQL, MySQL, Celery and dependencies; LEGS="…" picks some
 SUITE=django            the newest Django, and Django's own task tests
 SUITE=clusters          fail-overs of Patroni, Galera and MySQL group replication; CLUSTERS=galera picks one
 
