@@ -93,18 +93,21 @@ async def test_finished_rows_get_a_timestamp_and_dead_rows_change_group(live: Li
     @mail.subscribe(group="welcome", max_attempts=2, dead_letter="failed")
     def send(body: str, ctx: Context) -> Outcome | None:
         seen.append((body, ctx.attempt))
+        if body == "group":
+            raise ExceptionGroup("tasks", [Dead("no")])
         return {"drop": Drop(), "dead": Dead("no"), "retry": Retry()}.get(body)
 
-    mail.add("ack", "drop", "dead", "retry", kind="welcome", attempt=0)
+    mail.add("ack", "drop", "dead", "group", "retry", kind="welcome", attempt=0)
     mail.add("others", kind="other", attempt=0)
     mail.add("done", kind="welcome", attempt=1, processed_at=datetime.now(UTC))
     async with live.worker():
         rows = await mail.until(lambda rows: all(row.processed_at or row.kind != "welcome" for row in rows))
-    assert sorted(seen) == [("ack", 1), ("dead", 1), ("drop", 1), ("retry", 1), ("retry", 2)]
+    assert sorted(seen) == [("ack", 1), ("dead", 1), ("drop", 1), ("group", 1), ("retry", 1), ("retry", 2)]
     assert [(row.body, row.kind, row.attempt, row.processed_at is not None) for row in rows] == [
         ("ack", "welcome", 1, True),
         ("drop", "welcome", 1, True),
         ("dead", "failed", 0, False),
+        ("group", "failed", 0, False),
         ("retry", "failed", 0, False),
         ("others", "other", 0, False),
         ("done", "welcome", 1, True),

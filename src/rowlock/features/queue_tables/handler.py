@@ -14,7 +14,7 @@ from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.outcomes import Dead, Retry
 from rowlock.model.settings.settings import Settings
-from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State
+from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
 from rowlock.store.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec
@@ -73,12 +73,13 @@ class RowRegistry:
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
         """Return the settlement for an attempt that ended with `end`."""
         subscription = self.subscription
+        final = isinstance(end, Raised) and not is_retried(end.error, None)
         settlement = decide_row(
             end,
             id=record.id,
             token=record.token,
             attempt=record.attempt,
-            max_attempts=record.max_attempts,
+            max_attempts=record.attempt if final else record.max_attempts,
             backoff=self.backoff,
             jitter=jitter,
             gives_up=subscription.gives_up,
