@@ -157,7 +157,7 @@ def _bulk_load(conn: sa.Connection, kind: str) -> Generator[None]:
 def fill_history_and_batches(conn: sa.Connection, db: SqlContext, records: int) -> None:
     """Write 96 buckets of history of each width, and open batches that are spread over all jobs."""
     kind, copied = db.dialect.name, ", ".join(("minutes", "expires_at", "queue", "job", *COLUMNS))
-    counters = Counters(70, 1, 71, 900_000, 71, 50_000, *[(0, 1, 5, 20, 30, 10, 5, *[0] * (BINS - 7))] * 2)
+    counters = Counters(70, 1, 71, 900_000, 71, 50, *[(0, 1, 5, 20, 30, 10, 5, *[0] * (BINS - 7))] * 2)
     add(conn, db, {(f"queue{n % 5}", f"shop.job{n}"): counters for n in range(min(JOBS, records // 1_000 + 1))})
     i = "CAST(seq AS SIGNED)" if kind == "mariadb" else "i"
     conn.exec_driver_sql(

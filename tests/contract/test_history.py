@@ -13,6 +13,8 @@ from rowlock import App, JobGroup
 from rowlock.store import schema
 from rowlock.store.history import MINUTE, QUARTER, Counters, Period, add, history, totals
 from rowlock.testing import TestApp
+from rowlock.worker.maintenance import history_writer
+from rowlock.worker.monitoring.metrics import Series
 from support.counters import timed
 from support.databases import Database
 from support.jobtable import JobTable
@@ -79,6 +81,16 @@ def test_each_width_is_kept_as_long_as_a_chart_shows_it(app: App, engine: sa.Eng
         *(("hours", minutes) for minutes in (15, 120)),
         *(("now", minutes) for minutes in (1, 15, 120)),
     ]
+
+
+def test_the_waits_of_a_large_backlog_dont_overflow(app: App, table: JobTable) -> None:  # contract: D6
+    jobs, series = 1_000_000, Series("q", "a")
+    series.count_claimed(86_400)
+    one = history_writer._counters(series)
+    for _ in range(2):
+        table.db.run(add, {("q", "a"): Counters.of(number * jobs for number in one.numbers)})
+    [(_, _, counters)] = table.db.run(totals, HOUR, bins=True)
+    assert (counters.claims, counters.waiting_time(50), app.status().problems) == (2 * jobs, timedelta(days=1), ())
 
 
 @pytest.mark.parametrize("value", [-1, 2**63 - 1])

@@ -16,5 +16,5 @@ def bins_of(seconds: Sequence[float]) -> tuple[int, ...]:
 
 def timed(runs: Sequence[float], waits: Sequence[float], *, succeeded: int = 0, failed: int = 0) -> Counters:
     """Return the counters of attempts with these run times and waiting times, in seconds."""
-    sums = (len(runs), round(sum(runs) * 1e6), len(waits), round(sum(waits) * 1e6))
+    sums = (len(runs), round(sum(runs) * 1e6), len(waits), round(sum(waits) * 1e3))
     return Counters(succeeded, failed, *sums, bins_of(runs), bins_of(waits))

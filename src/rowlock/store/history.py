@@ -34,7 +34,7 @@ IDS_PER_BUCKET = 2**36
 _ROWS_PER_INSERT = 300
 MAX_COUNTER = 2**53
 """Sums and increments leave out rows with a negative or a higher counter, which could overflow them."""
-_TOTALS = ("succeeded", "failed", "runs", "run_us", "claims", "wait_us")
+_TOTALS = ("succeeded", "failed", "runs", "run_us", "claims", "wait_ms")
 COLUMNS = (*_TOTALS, *(f"{kind}_{n}" for kind in ("run", "wait") for n in range(BINS)))
 """The columns with counters, in the order of `Counters.numbers`."""
 _NO_BINS = (0,) * BINS
@@ -48,14 +48,15 @@ class Period(NamedTuple):
 
 
 class Counters(NamedTuple):
-    """Attempt totals. `run_us` is the total run time of `runs` attempts, `wait_us` the total wait of `claims` jobs."""
+    """Attempt totals. `run_us` is the total run time of `runs` attempts, `wait_ms` the total wait of `claims` jobs."""
 
     succeeded: int = 0
     failed: int = 0
     runs: int = 0
     run_us: int = 0
     claims: int = 0
-    wait_us: int = 0
+    wait_ms: int = 0
+    """In microseconds, a million jobs that have waited for three hours would exceed `MAX_COUNTER`."""
     run_bins: tuple[int, ...] = _NO_BINS
     """The number of run times in each bin of `model/percentiles.py`."""
     wait_bins: tuple[int, ...] = _NO_BINS
@@ -63,14 +64,14 @@ class Counters(NamedTuple):
     @classmethod
     def of(cls, numbers: Iterable[int]) -> Counters:
         """Return the counters that have these `numbers`. The bins may be missing."""
-        succeeded, failed, runs, run_us, claims, wait_us, *bins = numbers
+        succeeded, failed, runs, run_us, claims, wait_ms, *bins = numbers
         run_bins, wait_bins = tuple(bins[:BINS]) or _NO_BINS, tuple(bins[BINS:]) or _NO_BINS
-        return cls(succeeded, failed, runs, run_us, claims, wait_us, run_bins, wait_bins)
+        return cls(succeeded, failed, runs, run_us, claims, wait_ms, run_bins, wait_bins)
 
     @property
     def numbers(self) -> tuple[int, ...]:
         """The values of `COLUMNS`."""
-        totals = (self.succeeded, self.failed, self.runs, self.run_us, self.claims, self.wait_us)
+        totals = (self.succeeded, self.failed, self.runs, self.run_us, self.claims, self.wait_ms)
         return (*totals, *self.run_bins, *self.wait_bins)
 
     def minus(self, earlier: Counters) -> Counters:
@@ -83,7 +84,7 @@ class Counters(NamedTuple):
 
     def waiting_time(self, percent: int) -> timedelta | None:
         """Estimate a percentile of the time from due to claimed. Return None if nothing was claimed."""
-        return percentile(self.wait_bins, self.wait_us, percent)
+        return percentile(self.wait_bins, self.wait_ms * 1000, percent)
 
 
 class Totals(NamedTuple):

@@ -202,7 +202,7 @@ history = Table(
     Column("runs", BigInteger, nullable=False),
     Column("run_us", BigInteger, nullable=False),
     Column("claims", BigInteger, nullable=False),
-    Column("wait_us", BigInteger, nullable=False),
+    Column("wait_ms", BigInteger, nullable=False),
     *(Column(f"{kind}_{n}", BigInteger, nullable=False) for kind in ("run", "wait") for n in range(BINS)),
 )
 """Attempt counts and durations by queue and job. Each attempt is added to a bucket of each of three widths."""

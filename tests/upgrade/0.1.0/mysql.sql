@@ -158,7 +158,7 @@ CREATE TABLE rowlock_history (
   `runs` bigint NOT NULL,
   `run_us` bigint NOT NULL,
   `claims` bigint NOT NULL,
-  `wait_us` bigint NOT NULL,
+  `wait_ms` bigint NOT NULL,
   `run_0` bigint NOT NULL,
   `run_1` bigint NOT NULL,
   `run_2` bigint NOT NULL,

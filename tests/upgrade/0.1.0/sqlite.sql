@@ -133,7 +133,7 @@ CREATE TABLE rowlock_history (
   "runs" integer NOT NULL CHECK (typeof("runs") IN ('integer', 'null')),
   "run_us" integer NOT NULL CHECK (typeof("run_us") IN ('integer', 'null')),
   "claims" integer NOT NULL CHECK (typeof("claims") IN ('integer', 'null')),
-  "wait_us" integer NOT NULL CHECK (typeof("wait_us") IN ('integer', 'null')),
+  "wait_ms" integer NOT NULL CHECK (typeof("wait_ms") IN ('integer', 'null')),
   "run_0" integer NOT NULL CHECK (typeof("run_0") IN ('integer', 'null')),
   "run_1" integer NOT NULL CHECK (typeof("run_1") IN ('integer', 'null')),
   "run_2" integer NOT NULL CHECK (typeof("run_2") IN ('integer', 'null')),

@@ -47,7 +47,7 @@ def _counters(series: Series) -> Counters:
         runs=sum(series.seconds.counts),
         run_us=round(series.seconds.sum * 1e6),
         claims=series.claimed,
-        wait_us=round(series.latency.sum * 1e6),
+        wait_ms=round(series.latency.sum * 1e3),
         run_bins=tuple(series.seconds.bins),
         wait_bins=tuple(series.latency.bins),
     )
