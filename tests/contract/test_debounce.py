@@ -569,5 +569,7 @@ def test_a_successor_is_found_shown_and_reported(t: TestApp, index: Indexer) -> 
         (id, f"1 debounced call waits, the oldest for 10 min, behind job {id} (reindex), which is retrying")
     ]
     t.jobs.cancel(id)
-    assert held() == [(None, "1 debounced call waits, the oldest for 10 min, although its job has ended")]
+    assert held() == []  # a worker gets a minute to enqueue it
+    t.advance(61)
+    assert held() == [(None, "1 debounced call waits, the oldest for 11 min, although its job has ended")]
     assert (t.drain(), held()) == (1, [])

@@ -391,6 +391,14 @@ def test_skipped_runs_are_counted_and_reported_with_their_cause(shop: Shop, by: 
         assert reported() == [("skipping_schedule", id, each) for each in attention]
     [problem] = shop.db.run(inspection.problems, shop.app)
     assert problem.summary == f"Schedule 's' skips runs: 3 in a row, because job {id} from 6 min ago is retrying"
+    update = "UPDATE rowlock_job SET state = {} WHERE id = " + str(id)
+    running, pending = (
+        "'running', token = 't', lease_expires_at = run_at",
+        "'pending', token = NULL, lease_expires_at = NULL",
+    )
+    for state, needs_attention in ((running, False), (pending, True)):  # a long run is what "skip" is for
+        shop.db.run(lambda conn, _db, state=state: conn.exec_driver_sql(update.format(state)).rowcount)
+        assert reported() == [("skipping_schedule", id, needs_attention)]
     shop.app.jobs.run_now(id)
     shop.after(0)
     assert reported() == []

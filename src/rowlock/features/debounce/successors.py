@@ -22,6 +22,8 @@ from rowlock.store.utc_datetime import Instant
 
 MAX_SEARCHED = 5_000
 """The number of successors that a search reads, and that `app.status()` counts."""
+GRACE = timedelta(minutes=1)
+"""How long after its job has ended a successor may still wait, before that is reported."""
 
 
 def _successors(db: SqlContext) -> str:
@@ -47,14 +49,15 @@ def arguments_after(conn: Connection, db: SqlContext, job_id: int) -> bytes | No
 
 
 def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[Problem]:
-    """Report the successors that have waited longer than `max_wait`, unless their job is running."""
+    """Report the successors that have waited longer than `max_wait`, unless their job runs or has just ended."""
     statement = f"""
 SELECT d.job_id, d.created_at
   FROM (SELECT job_id, created_at FROM {_successors(db)} ORDER BY job_id LIMIT {MAX_SEARCHED}) d
-  LEFT JOIN rowlock_job j ON j.id = d.job_id WHERE coalesce(j.state, '') <> 'running' ORDER BY d.created_at"""
-    if not (rows := fetch(conn, text(statement).columns(created_at=Instant))):
-        return
+  LEFT JOIN rowlock_job j ON j.id = d.job_id
+ WHERE coalesce(j.state, '') <> 'running' AND (j.finished_at IS NULL OR j.finished_at <= :before)
+ ORDER BY d.created_at"""
     now = database_now(conn, db)
+    rows = fetch(conn, text(statement).columns(created_at=Instant), {"before": db.dialect.to_db(now - GRACE)})
     if not (late := [row for row in rows if now - row.created_at > max_wait]):
         return
     calls = f"{counted(len(late), 'debounced call')} {'waits' if len(late) == 1 else 'wait'}"

@@ -260,12 +260,12 @@ def problems(conn: Connection, db: Database, app: AppView, max_wait: timedelta =
 def _skipping(
     conn: Connection, db: Database, aliases: set[str], now: datetime, max_wait: timedelta
 ) -> Iterator[Problem]:
-    """Report the schedules that skip runs because of an active job, and name the oldest of these jobs."""
+    """Report the schedules that skip runs because of an active job, and name the oldest. A pending one comes first."""
     rows = [row for row in sql.skipping(conn, MIN_SKIPPED) if row.name not in aliases]
     jobs = listed(conn, db, [row.last_id for row in rows if row.last_id is not None])
     if not (active := {job.id: job for job in jobs if job.state in sql.ACTIVE}):
         return
-    job = min(active.values(), key=lambda job: job.created_at)
+    job = min(active.values(), key=lambda job: (job.state is State.RUNNING, job.created_at))
     rows = [row for row in rows if row.last_id in active]
     row = next(row for row in rows if row.last_id == job.id)
     summary = (
@@ -274,7 +274,9 @@ def _skipping(
     )
     advice = f"Runs resume when job {job.id} has ended. Find out why it hasn't, or cancel it."
     found = _problem(db, ProblemKind.SKIPPING_SCHEDULE, row, len(rows), summary, advice)
-    yield replace(found, needs_attention=now - job.created_at > max_wait, job_id=job.id)
+    # A long run is what `overlap="skip"` is for. One that exceeds its timeout is reported as an overrun.
+    is_stuck = job.state is State.PENDING and now - job.created_at > max_wait
+    yield replace(found, needs_attention=is_stuck, job_id=job.id)
 
 
 def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:
