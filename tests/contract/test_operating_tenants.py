@@ -7,6 +7,7 @@ import io
 import re
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,12 +15,14 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Access, App
+from rowlock import Access, App, Every
 from rowlock.admin.schemas.scope import Scope
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.schemas.survey import survey_all
+from rowlock.errors import DatabaseUnavailable
 from rowlock.model.settlement import State
-from rowlock.store.admin import limits
+from rowlock.store.admin import audit, limits
+from rowlock.store.admin.survey import survey
 from rowlock.testing import TestApp
 from rowlock.web import id_list, status_cache
 from support.cli import Result, commands
@@ -128,6 +131,14 @@ def test_the_same_pause_is_one_problem_and_another_queue_is_another(shop: Shop, 
     }
 
 
+def test_the_advice_for_a_limit_of_0_resets_no_other_override(shop: Shop, t: TestApp) -> None:  # contract: V6
+    declare_limit(shop.app, *ALL)
+    for schema, concurrency in ("acme", 0), ("globex", 0), ("hooli", 50):
+        shop.app.limits.set("partner", concurrency=concurrency, database=schema)
+    [problem] = [each for each in shop.app.status().problems if each.kind == "full_limit"]
+    assert problem.command == ("limits", "reset", "partner", "--database", "default.acme")
+
+
 # --- commands -----------------------------------------------------------------------------------------------
 
 
@@ -159,6 +170,22 @@ def test_a_wrong_cursor_is_refused(cli: Cli, ada: Visitor) -> None:  # contract:
     for wrong in "7", "x" + good, good + ".1", good + "9" * 20, good + "٣", good + "-1":
         assert "isn't a position in this list" in cli("jobs", "list", "--after", wrong).sentence
         assert ada.get(f"/audit?after={wrong}").status_code == 400
+
+
+def test_show_prints_a_successors_arguments_only_on_request(shop: Shop, t: TestApp, cli: Cli) -> None:  # contract: O8
+    charge = shop.charge.using(schema="hooli", key="k")
+    show = ("jobs", "show", str(charge.enqueue(1).id), "--schema", "hooli")
+    assert "successor_payload" not in cli(*show, "--payload").out
+    t.databases["default.hooli"].run(
+        lambda conn, _db: (
+            conn.exec_driver_sql("UPDATE rowlock_job SET max_attempts = 2, attempt = 1, claimed_at = run_at").rowcount
+        )
+    )
+    shop.app.queues.pause("billing", database="hooli")
+    charge.using(debounce=5).enqueue(27182)
+    t.drain()
+    assert "27182" not in cli(*show).out
+    assert "27182" in cli(*show, "--payload", "--json").json["successor_payload"]
 
 
 def test_an_id_needs_its_schema(shop: Shop, cli: Cli, ada: Visitor) -> None:  # contract: V6
@@ -280,6 +307,47 @@ def test_a_user_sees_and_changes_only_their_schemas(shop: Shop, t: TestApp, sche
     assert (dead(shop.app), paused(shop.app)) == ([0, 2, 1, 0], ALL[1:])
 
 
+def test_a_tenants_user_cant_change_a_declared_schedule(shop: Shop) -> None:  # contract: V6, D3
+    @shop.app.job(name="nightly", schedule=Every("1d"))
+    def nightly() -> None: ...
+
+    with TestApp(shop.app):
+        shop.app.schedules.pause("nightly")  # stores its row
+        eve = Visitor(shop.app.dashboard(authorize=lambda _: Access("eve", act=True, schemas=["acme"])))
+        for path in "/schedules", "/in/default.acme/schedules":
+            for action in "accept", "run", "pause", "forget":
+                assert eve.post(path, name="nightly", action=action).status_code == 404, action
+        ada = Visitor(shop.app.dashboard(authorize=by_name))
+        assert ada.post("/schedules", name="nightly", action="accept").status_code == 303
+
+
+def test_a_telemetry_database_has_each_schemas_audit(cli_of: Callable[[App], Cli]) -> None:  # contract: V6, D3
+    url = {"url": {"env": "UNSET"}}
+    app = App(settings={"database": {"default": url | {"schemas": ["acme", "acme2"]}, "telemetry": url}})
+    with TestApp(app) as t:
+        app.queues.pause("billing", database="acme", by="ann")
+        for n in range(51):
+            app.queues.pause(f"q{n}", database="acme2", by="bob")
+        for name in "acme", "telemetry":
+            eve = Visitor(app.dashboard(authorize=lambda _, name=name: Access("eve", schemas=[name])))
+            assert ("ann Pause" in eve.text("/audit")) == (name == "acme")
+            assert not re.search("acme2|Older", eve.text("/audit") + eve.text("/audit?by=bob"))
+        cli = cli_of(app)
+        assert [each["by"] for each in cli("audit", "--schema", "acme", "--json").json["items"]] == ["ann"]
+        with t.engine("acme2").begin() as conn:
+            conn.exec_driver_sql("ALTER TABLE rowlock_job RENAME TO broken")
+        first = cli("audit", "--json").json
+        [last, _] = cli("audit", "--json", "--after", str(first["next"])).json["items"][::-1]
+        assert (len(first["items"]), last["database"]) == (50, "default.acme")
+
+
+def test_the_audit_of_some_databases_is_selected_by_whole_names(app: App, engine: sa.Engine) -> None:  # contract: V6
+    db, names = app.databases["default"], ["a", "a.b", "a.é_", "a.éx"]
+    for name in names:
+        db.run(audit.note, audit.Action.PAUSE, detail={"database": name}, by=name)
+    assert [each.by for each in db.run(audit.list_, databases=["a", "a.é_"]).items] == ["a.é_", "a"]
+
+
 def test_no_schemas_allow_nothing(shop: Shop, t: TestApp) -> None:  # contract: D3
     assert Visitor(shop.app.dashboard(authorize=lambda _: Access("eve", schemas=[]))).get("/").status_code == 403
     wrong: list[Any] = ["acme", [None], 7, False]
@@ -314,9 +382,69 @@ def test_the_survey_agrees_with_the_separate_reads(app: App, ping: Any, engine: 
     assert [each for each, _ in queues] == list(app.queues.list(states=(State.PENDING, State.RUNNING)))
     expected = sum_failures({"default": app.jobs.failures(retrying=True)})
     assert (len(failures), set(failures)) == (3, set(expected))
+    states, db = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED), app.databases["default"]
+    queues, failures = survey_all(Scope([db]), app, states, failures=False)
+    assert ([each for each, _ in queues], failures) == (list(app.queues.list(states=states)), [])
+    found = db.run(survey, (), failures=True)
+    assert (found.counts, len(found.failures)) == ([], 3)
+
+
+def test_a_failure_group_stays_on_the_page_if_its_newest_job_is_purged_meanwhile(
+    ada: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D1
+    def purge_first(conn: sa.Connection, *_: object) -> list[object]:
+        conn.exec_driver_sql("DELETE FROM rowlock_job WHERE id = (SELECT max(id) FROM rowlock_job)")
+        return []
+
+    monkeypatch.setattr("rowlock.admin.schemas.survey.listed", purge_first)
+    assert "Failures 2" in ada.text("/failures")
+
+
+@pytest.mark.parametrize("path", ["/failures", "/queues"])
+def test_failures_and_queues_scan_the_pending_jobs_once(ada: Visitor, shop: Shop, path: str) -> None:  # contract: D4
+    statements: list[str] = []
+    sa.event.listen(
+        shop.app.databases["default.hooli"].engine(), "before_cursor_execute", lambda *a: statements.append(a[2])
+    )
+    assert "Failures 3" in ada.text(path)
+    assert "".join(statements).count("WHERE state = 'pending'") == 1
 
 
 # --- a schema that fails --------------------------------------------------------------------------------------
+
+
+def test_a_change_ends_although_several_schemas_fail(
+    shop: Shop, t: TestApp, ada: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: V6, D2
+    shop.outage(t, {"hooli": [1, 2]})
+    form = form_of(ada.get("/change?action=purge&state=dead"))
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 1)
+    for schema in "acme", "globex":
+        with t.engine(schema).begin() as conn:
+            conn.exec_driver_sql("ALTER TABLE rowlock_job RENAME TO broken")
+    for _ in range(3):
+        form = form_of(ada.post("/change", **form))
+    assert "2 jobs purged. It has failed in default.acme, default.globex." in ada.told(ada.post("/change", **form))
+
+
+@pytest.mark.parametrize(
+    ("is_down", "calls"), [(True, ["default.a", "default"]), (False, ["default.a", "default", "default.b"])]
+)
+def test_tenants_dont_each_wait_for_an_unreachable_server(
+    monkeypatch: pytest.MonkeyPatch, is_down: bool, calls: list[str]
+) -> None:  # contract: V6
+    databases, called = Shop(["a", "b"], "postgresql://nowhere/shop").app.databases, list[str]()
+
+    def run(db: Any, *_: object) -> None:
+        called.append(db.name)
+        if is_down or db.tenant == "a":  # on Citus, one schema's node can be down
+            raise DatabaseUnavailable("no answer")
+
+    monkeypatch.setattr(type(databases["default"]), "run", run)
+    scope = Scope([databases["default.a"], databases["default.b"]])
+    with pytest.raises(DatabaseUnavailable) if is_down else nullcontext():
+        scope.read(lambda _conn, _db: None)
+    assert called == calls
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V3: SQLite has no schemas")

@@ -58,9 +58,11 @@ def audit(
       rowlock audit --action purge --by ann --json
     """
     from rowlock.admin.schemas.paging import audit_page
+    from rowlock.admin.schemas.scope import all_schemas
 
     with covering(app, database) as (loaded_app, scope):
-        page = audit_page(loaded_app.audit, scope, action=action, by=by, limit=limit, after=after)
+        is_one_schema = any([db.name] == list(scope.databases) for db in all_schemas(loaded_app.databases))
+        page = audit_page(scope, action=action, by=by, limit=limit, after=after, is_narrowed=is_one_schema)
         if json:
             items = [asdict(entry) | ({"database": name} if scope.has_several else {}) for name, entry in page.items]
             output.document({"items": items, "next": page.next})

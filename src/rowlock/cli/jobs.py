@@ -185,6 +185,9 @@ def show(
       rowlock jobs show 42 newsroom.main:app
       rowlock jobs show 42 --payload --json
     """
+    from rowlock.databases import pick
+    from rowlock.features.debounce.successors import arguments_after
+
     with closing(application_for(app, database)) as loaded_app:
         record = loaded_app.jobs.get(id, database=database)
         why = loaded_app.jobs.explain(id, database=database)
@@ -195,6 +198,8 @@ def show(
             stored["payload"] = loaded_app.jobs.payload(id, database=database)
         if payload and record.result_expires_at is not None:
             stored["result"] = loaded_app.jobs.result(id, database=database)
+        if payload and "successor" in why.facts:
+            stored["successor_payload"] = pick(loaded_app.databases, database).run(arguments_after, id)
     more = {
         name: None if value is None else value.decode("utf-8", "backslashreplace") for name, value in stored.items()
     }

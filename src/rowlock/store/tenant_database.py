@@ -34,30 +34,30 @@ class TenantDatabase(Database):
             features=parent.features,
             schema=schema,
         )
-        self._parent = parent
+        self.parent = parent
         self.declared_name, self.tenant = parent.name, schema
         parent.share_connections(self)
 
     def clone(self) -> Database:
         """Return a copy that shares a separate connection pool with the clones of the other schemas."""
         assert self.schema is not None
-        return TenantDatabase(self._parent.clone(), self.schema)
+        return TenantDatabase(self.parent.clone(), self.schema)
 
     def engine(self) -> Engine:
         """Return the shared sync engine."""
-        return self._parent.engine()
+        return self.parent.engine()
 
     def block_engine(self) -> Engine:
         """Return the shared engine for `begin`."""
-        return self._parent.block_engine()
+        return self.parent.block_engine()
 
     def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
         """Return the shared async engine of the running loop."""
-        return self._parent.async_engine(for_blocks=for_blocks)
+        return self.parent.async_engine(for_blocks=for_blocks)
 
     def expire_connections(self) -> None:
         """Discard the shared connections at their next checkout."""
-        self._parent.expire_connections()
+        self.parent.expire_connections()
 
     async def _dispose(self, only: AsyncEngine | None = None) -> None:
-        await self._parent._dispose(only)  # noqa: SLF001 - the same method of the base class
+        await self.parent._dispose(only)  # noqa: SLF001 - the same method of the base class

@@ -14,7 +14,6 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from rowlock.admin.audit import Audit
 from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues, table_queues
@@ -58,7 +57,7 @@ class Views:
         self.environment = environment
         self.can_log_out = can_log_out
         self.jobs, self.queues = StoredJobs(app), Queues(app)
-        self.schedules, self.audit = Schedules(app), Audit(app)
+        self.schedules = Schedules(app)
         self.limits, self.workers = Limits(app), Workers(app)
         self.status = StatusCache(app)
 

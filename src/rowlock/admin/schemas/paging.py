@@ -15,12 +15,14 @@ from operator import attrgetter
 from time import monotonic
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from rowlock.admin.audit import Audit
+from rowlock.admin.filters import checked_by
 from rowlock.admin.schemas.scope import Scope
 from rowlock.errors import ArgumentError
 from rowlock.model.validation import shown
+from rowlock.store.admin import audit
 from rowlock.store.admin.audit import AuditEntry
 from rowlock.store.admin.records import MAX_ID, JobRecord
+from rowlock.store.telemetry import TELEMETRY
 
 T = TypeVar("T", JobRecord, AuditEntry)
 T_co = TypeVar("T_co", covariant=True)
@@ -75,16 +77,24 @@ class Cursor:
 
 
 def audit_page(
-    audit: Audit, scope: Scope, *, by: str | None, after: str | None, action: str | None = None, limit: int = 50
+    scope: Scope, *, by: str | None, after: str | None, is_narrowed: bool, action: str | None = None, limit: int = 50
 ) -> MergedPage[AuditEntry]:
-    """Return a page of the schemas' audit logs. A telemetry database is read once, and has the entries of all."""
-    cursor, homes = Cursor(scope, after), {name: (db.telemetry or db).name for name, db in scope.databases.items()}
-    pages = scope.each(
-        lambda name: audit.list(action=action, by=by, limit=limit, after=cursor.after[name], database=name),
-        {home: name for name, home in homes.items()}.values(),
+    """Return a page of the schemas' audit logs.
+
+    A telemetry database has the entries of all databases. If `is_narrowed`, only those of the scope are returned.
+    """
+    first, by = next(iter(scope.databases.values())), checked_by(by)
+    home = first.telemetry or first
+    logs = Scope([home]) if home.name == TELEMETRY else scope
+    cursor, only = Cursor(logs, after), scope.databases if is_narrowed and logs is not scope else None
+    pages = logs.read(
+        lambda conn, db: audit.list_(
+            conn, db, action=action, by=by, limit=limit, after=cursor.after[db.name], databases=only
+        )
     )
     page = cursor.merge(pages, limit, attrgetter("at"))
-    return MergedPage([(str(each.detail.get("database", homes[name])), each) for name, each in page.items], page.next)
+    items = [(str(each.detail.get("database", name)), each) for name, each in page.items]
+    return MergedPage([(name, each) for name, each in items if not is_narrowed or name in scope.databases], page.next)
 
 
 def time_shares(scope: Scope, seconds: float) -> Callable[[], float]:

@@ -61,6 +61,6 @@ def _likewise(worst: Problem, same: Sequence[Problem], schemas: tuple[str, ...])
     everywhere = command[:-2] if command[-2:-1] == ("--database",) else command
     if command[:2] == ("jobs", "list"):
         command = everywhere
-    elif command[:2] in {("queues", "resume"), ("limits", "reset")}:
+    elif command[:2] == ("queues", "resume"):  # not `limits reset`, which would remove other schemas' overrides
         command = (*everywhere, "--all-schemas")
     return replace(worst, summary=summary, command=command, count=count, schemas=schemas)

@@ -9,7 +9,8 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import DatabaseUnavailable, EnqueueBusy, LoginRefused, NotFound, TransactionConflict
 from rowlock.store.database import Database, StoreFunction
-from rowlock.store.db import with_lock_timeout
+from rowlock.store.db import database_now, with_lock_timeout
+from rowlock.store.tenant_database import TenantDatabase
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
 P = ParamSpec("P")
@@ -38,6 +39,7 @@ class Scope:
         self.databases = {db.name: db for db in databases}
         self.has_several = len(self.databases) > 1
         self.failed: dict[str, Exception] = {}
+        self._outages: dict[str, Exception] = {}
 
     def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> dict[str, T]:
         """Run a store function that only reads in each schema. Return the results by database name."""
@@ -73,16 +75,28 @@ class Scope:
         results: dict[str, T] = {}
         for db in (self.databases[name] for name in names if name not in self.failed):
             # Skip the tenants of an unreachable database, because each would wait for its own timeout.
-            if isinstance(outage := self.failed.get(db.declared_name), DatabaseUnavailable | LoginRefused):
+            if (outage := self._outages.get(db.declared_name)) is not None:
                 self.failed[db.name] = outage
                 continue
             try:
                 results[db.name] = call(db)
             except (*DATABASE_FAILURES, EnqueueBusy, TransactionConflict) as error:
                 self.failed[db.name] = error
+                if self.has_several and isinstance(error, DatabaseUnavailable | LoginRefused) and _is_down(db):
+                    self._outages[db.declared_name] = error
         if len(self.failed) == len(self.databases):
             raise next(iter(self.failed.values()))
         return results
+
+
+def _is_down(db: Database) -> bool:
+    """Return whether a schema is unavailable because its whole database is. On Citus, it can be only its node."""
+    try:
+        if isinstance(db, TenantDatabase):
+            db.parent.run(database_now)
+    except DATABASE_FAILURES:
+        return True
+    return db.tenant is None
 
 
 def _touch(conn: Connection, _db: Database) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -9,11 +10,13 @@ from sqlalchemy.engine import Connection
 
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
 from rowlock.admin.schemas.scope import Scope
-from rowlock.admin.schemas.sums import SharedFailure, grouped, sum_queues
+from rowlock.admin.schemas.sums import SharedFailure, grouped, sum_failures, sum_queues
 from rowlock.model.settlement import State
+from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.records import listed
 from rowlock.store.admin.survey import FailureGroup, survey
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.worker.application import AppView
 
 
@@ -24,11 +27,16 @@ class Sums(NamedTuple):
     failures: list[SharedFailure]
 
 
-def survey_all(scope: Scope, app: AppView) -> Sums:
-    """Return the sums of the scope's schemas. Only the newest job of each failure group is loaded."""
+def survey_all(
+    scope: Scope, app: AppView, counted: Collection[State] = (State.PENDING, State.RUNNING), *, failures: bool = True
+) -> Sums:
+    """Return the sums of the scope's schemas, with the jobs in the `counted` states, and the `failures` if wanted.
+
+    Only the newest job of each failure group is loaded.
+    """
 
     def read(conn: Connection, db: Database) -> tuple[list[QueueInfo], list[FailureGroup]]:
-        found = survey(conn, db)
+        found = survey(conn, db, counted, failures=failures)
         queues = queues_with(db, app, found.paused, found.counts)
         return queues + table_queues(conn, db, app, tuple(State)), found.failures
 
@@ -40,13 +48,15 @@ def survey_all(scope: Scope, app: AppView) -> Sums:
         newest.setdefault(group[0][0], []).append(group[0][1].latest_id)
     loaded = scope.each(lambda name: scope.databases[name].run(listed, newest[name]), newest)
     records = {(name, record.id): record for name, own in loaded.items() for record in own}
-    failures: list[SharedFailure] = []
+    queues = sum_queues({name: queues for name, (queues, _) in found.items()})
+    shared: list[SharedFailure] = []
     for group in groups:
         name, last = group[0]
-        if (latest := records.get((name, last.latest_id))) is not None:  # or it was purged just now
-            count = sum(each.jobs for _, each in group)
-            first = min((each.first for _, each in group if each.first), default=None)
-            cause, schemas = (last.job, last.state, last.category, last.error), tuple(name for name, _ in group)
-            failures.append(SharedFailure(*cause, count, first, last.last, latest, schemas))
-    failures.sort(key=lambda each: each.last or each.latest.created_at, reverse=True)
-    return Sums(sum_queues({name: queues for name, (queues, _) in found.items()}), failures)
+        if (latest := records.get((name, last.latest_id))) is None:  # it was deleted just now, so use a snapshot
+            return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True)))
+        count = sum(each.jobs for _, each in group)
+        first = min((each.first for _, each in group if each.first), default=None)
+        cause, schemas = (last.job, last.state, last.category, last.error), tuple(name for name, _ in group)
+        shared.append(SharedFailure(*cause, count, first, last.last, latest, schemas))
+    shared.sort(key=lambda each: each.last or each.latest.created_at, reverse=True)
+    return Sums(queues, shared)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from sqlalchemy import Row, select
+from sqlalchemy import ColumnElement, Row, false, func, or_, select
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.util import await_only
@@ -163,15 +164,30 @@ def list_(
     by: str | None = None,
     limit: int = 50,
     after: int | None = None,
+    databases: Collection[str] | None = None,
 ) -> AuditPage:
-    """Return at most `limit` (1..1,000) actions, newest first. `after` is the `next` of the page before."""
+    """Return at most `limit` (1..1,000) actions, newest first. `after` is the `next` of the page before.
+
+    In the telemetry database, `databases` selects the actions in these. MySQL may ignore the case of their names.
+    """
     c = schema.audit.c
     wanted = [column == value for column, value in ((c.action, action), (c.actor, by)) if value is not None]
     if after is not None:
         wanted.append(c.id < after)
+    if databases is not None:
+        wanted.append(_is_in(db, databases))
     rows = conn.execute(select(schema.audit).where(*wanted).order_by(c.id.desc()).limit(limit + 1)).all()
     items = [entry for _, entry in ROW_FORMAT.read(db, rows[:limit])]
     return AuditPage(items, rows[limit - 1].id if len(rows) > limit else None)
+
+
+def _is_in(db: Database, databases: Collection[str]) -> ColumnElement[bool]:
+    """Match the start of `detail`, where `note` puts the name of another database."""
+    detail, key = schema.audit.c.detail, '{"database":'
+    starts = sorted((key + json.dumps(name) for name in databases), key=len)
+    found = [func.substr(detail, 1, length).in_(list(same)) for length, same in groupby(starts, key=len)]
+    own = func.substr(detail, 1, len(key)) != key if db.name in databases else false()
+    return or_(own, *found)
 
 
 def _entry(row: Row[Any]) -> AuditEntry:

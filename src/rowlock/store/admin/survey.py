@@ -5,6 +5,7 @@ The results are those of `counts.py`, `pause.py` and `failures.py`, which take u
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import datetime
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -39,17 +40,17 @@ class FailureGroup(NamedTuple):
 
 
 class Survey(NamedTuple):
-    """The counts of the pending and running jobs, the paused queues, and the retrying, dead and blocked jobs."""
+    """The counts of jobs, the paused queues, and the retrying, dead and blocked jobs."""
 
     counts: list[Count]
     paused: dict[str, datetime]
     failures: list[FailureGroup]
 
 
-def survey(conn: Connection, db: SqlContext) -> Survey:
-    """Return the survey of one schema."""
+def survey(conn: Connection, db: SqlContext, counted: Collection[State], *, failures: bool) -> Survey:
+    """Return the survey of one schema. Counting the pending jobs scans them, and so does finding the `failures`."""
     found = Survey([], {}, [])
-    for row in fetch(conn, _typed(_sql(db)), db.now_params()):
+    for row in fetch(conn, _typed(_sql(db, counted, failures=failures)), db.now_params()):
         kind, name, jobs = as_str(row.kind), as_str(row.name), int(row.records)
         if kind == "pause":
             found.paused[name] = row.first
@@ -64,7 +65,7 @@ def survey(conn: Connection, db: SqlContext) -> Survey:
     return found
 
 
-def _sql(db: SqlContext) -> str:
+def _sql(db: SqlContext, counted: Collection[State], *, failures: bool) -> str:
     later = f"run_at > {db.dialect.scan_now(db)}"
     failed = {state: (" WHERE ".join(by_index(db, state)), "finished_at") for state in (State.DEAD, State.BLOCKED)}
     failed[State.PENDING] = f"{table_of(db, State.PENDING)} AND attempt > 0 AND {later}", "claimed_at"
@@ -72,21 +73,25 @@ def _sql(db: SqlContext) -> str:
         f"SELECT 'failure', '{state}', job, error_category, error_class, COUNT(*), 0, 0, MIN({time}), MAX({time}),"
         f" MAX(id) FROM {source} GROUP BY job, error_category, error_class"
         for state, (source, time) in failed.items()
+        if failures
     ]
-    pending = (
-        f"SELECT 'count', 'pending', queue, NULL, NULL, COUNT(*), SUM(CASE WHEN {later} THEN 1 ELSE 0 END),"
-        f" SUM(CASE WHEN attempt > 0 AND {later} THEN 1 ELSE 0 END), MIN(run_at), NULL, 0"
-        f" FROM {table_of(db, State.PENDING)} GROUP BY queue"
-    )
-    running = (
-        "SELECT 'count', 'running', queue, NULL, NULL, COUNT(*), 0, 0, NULL, NULL, 0"
-        f" FROM {table_of(db, State.RUNNING)} GROUP BY queue"
-    )
+    if State.PENDING in counted:
+        parts.append(
+            f"SELECT 'count', 'pending', queue, NULL, NULL, COUNT(*), SUM(CASE WHEN {later} THEN 1 ELSE 0 END),"
+            f" SUM(CASE WHEN attempt > 0 AND {later} THEN 1 ELSE 0 END), MIN(run_at), NULL, 0"
+            f" FROM {table_of(db, State.PENDING)} GROUP BY queue"
+        )
+    parts += [
+        f"SELECT 'count', '{state}', queue, NULL, NULL, COUNT(*), 0, 0, NULL, NULL, 0"
+        f" FROM {table_of(db, state)} GROUP BY queue"
+        for state in counted
+        if state is not State.PENDING
+    ]
     pauses = "SELECT 'pause', NULL, queue, NULL, NULL, 0, 0, 0, paused_at, NULL, 0 FROM rowlock_pause"
-    return " UNION ALL ".join([*parts, pending, running, pauses])
+    return " UNION ALL ".join([*parts, pauses])
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=32)
 def _typed(sql: str) -> Executable:
     columns: list[ColumnClause[Any]] = [
         column(name, Instant if name in {"first", "last"} else None) for name in _COLUMNS

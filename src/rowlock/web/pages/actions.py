@@ -111,8 +111,8 @@ def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[
     done, tried = sum_results(results), size({name: ids[name] for name in results})
     changed = (whole_number(page.param("changed")) or 0) + done.count
     skipped = (whole_number(page.param("skipped")) or 0) + tried - done.count - done.conflicts
-    # Try the schemas that have failed again with the last chunk, whose answer names them.
-    failed = {name: previewed[name] for name in page.scope.failed}
+    # Give up on a schema that has failed. The form carries its name to the last answer.
+    failed = [*map(page.checked_schema, page.params("schema")), *page.scope.failed]
     rest = {name: own for name, own in rest.items() if name not in failed}
     if rest:
         return page.render(
@@ -120,18 +120,19 @@ def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[
             action=action,
             done=DONE[action],
             filter=filter,
-            previewed=pack(rest | failed),
+            previewed=pack(rest),
+            failed=failed,
             changed=changed,
             skipped=skipped,
-            total=changed + skipped + size(rest | failed),
+            total=changed + skipped + size(rest),
         )
     message = _describe(action, replace(done, count=changed))
     if skipped:
         message += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
-    if size(ids) == done.count == 1 and action != "purge":
+    if not failed and size(ids) == done.count == 1 and action != "purge":
         [(name, own)] = ids.items()
         return _to_job(page, name, (done.new_ids or own)[0], message)
-    return page.redirect("/jobs", message + left_out(page), **filter)
+    return page.redirect("/jobs", message + left_out(failed), **filter)
 
 
 def _to_job(page: PageContext, database: str, id: int, message: str) -> Response:

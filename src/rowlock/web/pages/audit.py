@@ -11,8 +11,6 @@ from rowlock.web.page import PageContext
 def audit(page: PageContext) -> Response:
     """List what operators did."""
     by = page.raw_param("by")
-    found = audit_page(page.views.audit, page.scope, by=by, after=page.param("after"))
-    entries = found.items
-    if page.is_one_schema or page.access.schemas is not None:  # a telemetry database has the entries of all
-        entries = [(name, each) for name, each in entries if name in page.scope.databases]
-    return page.render("audit.html", entries=entries, next=found.next, by=by)
+    is_narrowed = page.is_one_schema or page.access.schemas is not None
+    found = audit_page(page.scope, by=by, after=page.param("after"), is_narrowed=is_narrowed)
+    return page.render("audit.html", entries=found.items, next=found.next, by=by)

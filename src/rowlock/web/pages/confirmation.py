@@ -40,6 +40,6 @@ def where(page: PageContext, names: Collection[str]) -> str:
     return f" in all {total:,} schemas" if len(names) == total else f" in {len(names):,} of {total:,} schemas"
 
 
-def left_out(page: PageContext) -> str:
+def left_out(failed: Collection[str]) -> str:
     """Return the sentence that names the schemas in which a change has failed, if there are any."""
-    return f" It has failed in {listed(page.scope.failed)}. Try again there." if page.scope.failed else ""
+    return f" It has failed in {listed(failed)}. Try again there." if failed else ""

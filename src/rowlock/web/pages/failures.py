@@ -12,7 +12,7 @@ from rowlock.web.redaction import visible_failure
 
 def failures(page: PageContext) -> Response:
     """Show retrying, dead and blocked jobs, grouped by job and error, and the failed rows of queue tables."""
-    queues, found = survey_all(page.scope, page.views.app)
+    queues, found = survey_all(page.scope, page.views.app, counted=())
     groups = [visible_failure(page.access, each) for each in found]
     ended = [each for each in groups if each.state is not State.PENDING]
     tables = [each for each, _ in queues if each.table]

@@ -52,4 +52,4 @@ def change_limit(page: PageContext) -> Response:
 
     done = where(page, page.scope.each_that_has(change, schemas))
     message = "is as the program declares it" if is_reset else "is changed"
-    return page.redirect("/limits", f"Limit {name} {message}{done}.{left_out(page)}")
+    return page.redirect("/limits", f"Limit {name} {message}{done}.{left_out(page.scope.failed)}")

@@ -9,6 +9,7 @@ from rowlock.admin.schemas.sums import sum_workers
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.model.problems import MAX_WAIT
+from rowlock.model.settlement import State
 from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext
 from rowlock.web.pages.causes import causes
@@ -17,8 +18,8 @@ from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, whe
 
 def queues(page: PageContext) -> Response:
     """List the queues."""
-    found, groups = survey_all(page.scope, page.views.app)
-    failed = sum(each.count for each in groups if each.state in FAILED) + sum(each.dead for each, _ in found)
+    found, _ = survey_all(page.scope, page.views.app, (State.PENDING, State.RUNNING, *FAILED), failures=False)
+    failed = sum(count.count for each, _ in found for count in each.counts if count.state in FAILED)
     held = causes(page, lambda conn, db: QueueTablesFeature().problems(conn, db, page.views.app, MAX_WAIT))
     return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), badge=failed, problems=held)
 
@@ -40,4 +41,4 @@ def change_queue(page: PageContext) -> Response:
     change = page.views.queues.pause if pausing else page.views.queues.resume
     done = where(page, page.scope.each(lambda schema: change(name, by=page.by, database=schema), schemas))
     message = f"is paused{done}. Running jobs will finish" if pausing else f"goes on{done}"
-    return page.redirect("/queues", f"Queue {name} {message}.{left_out(page)}")
+    return page.redirect("/queues", f"Queue {name} {message}.{left_out(page.scope.failed)}")

@@ -9,7 +9,9 @@ from starlette.responses import Response
 
 from rowlock.errors import NotFound
 from rowlock.features.schedules import inspection
+from rowlock.features.schedules.declarations import declared_schedules
 from rowlock.features.schedules.sql import ACTIVE
+from rowlock.model.validation import shown
 from rowlock.store.admin.records import JobRecord
 from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_explanation, visible_record
@@ -66,6 +68,10 @@ def change_schedule(page: PageContext) -> Response:
             api.resume(name, by=page.by, database=page.db.name)
             message = "goes on"
         case "accept":
+            # `accept` takes no database. It changes the one that the declaration names.
+            declared = declared_schedules(page.views.app).get(name)
+            if declared is not None and declared.job.database != page.db.name:
+                raise HTTPException(404, f"Database {page.db.name!r} has no declared schedule {shown(name)}.")
             api.accept(name, by=page.by)
             message = "follows its new times"
         case "forget":
