@@ -23,6 +23,7 @@ MAY_SLEEP = (
     "tests/support/effects.py",
     "tests/support/django_project/shop/tasks.py",  # the handlers of a kill test
     "tests/support/schedulers.py",
+    "tests/unit/test_poller.py",  # on a simulated clock
 )
 
 
