@@ -88,9 +88,9 @@ async def test_the_tables_on_the_page_work(
     with engine.connect() as connection:
         letters = connection.execute(sa.select(failed.c.id, failed.c.body, failed.c.attempt).order_by(failed.c.id))
         assert letters.all() == [(2, '{"to": "nobody"}', 1), (3, '{"from": "ann", "secret": 7}', 1)]
-    [line] = [line for line in caplog.messages if "row 3" in line]
+    [line] = [line for line in caplog.messages if line.startswith("subscription 'mail_job', row 3")]
     assert "doesn't fit its type: Mail.to: is missing; it goes to the dead letter" in line
-    assert "secret" not in line
+    assert "secret" not in str(caplog.messages)
 
 
 @pytest.mark.parametrize("form", FORMS)
