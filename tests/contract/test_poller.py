@@ -63,6 +63,8 @@ async def test_an_idle_worker_sends_at_most_five_statements_a_second(
     async with program.worker():
         await program.until_idle()
         with all_statements(database) as sent:
+            await wait_until_async(lambda: len(sent) >= 10)  # at the start, each queue polls for itself
+            sent.clear()
             began = monotonic()
             await wait_until_async(lambda: len(sent) >= 30)  # longer than the 5 s of the slowest polls
             assert len(sent) <= 5 * (monotonic() - began), sent

@@ -36,8 +36,9 @@ class Idle(background_service.Service):
 
     rounds = 0
 
-    def __init__(self, db: Any, health: ServiceHealth, statement_s: float) -> None:
+    def __init__(self, db: Any, health: ServiceHealth, statement_s: float, pause_s: float) -> None:
         super().__init__(db, health)
+        self._pause_s = pause_s
         self._statement_s = statement_s
 
     def probe(self) -> Probe:
@@ -46,18 +47,19 @@ class Idle(background_service.Service):
     async def work(self) -> float:
         self.rounds += 1
         await asyncio.sleep(self._statement_s)
-        return POLL_S
+        return self._pause_s
 
 
+@pytest.mark.parametrize(("pause_s", "max_rounds"), [(POLL_S, 5), (20 * POLL_S, 1)])
 @pytest.mark.parametrize("statement_s", [0.002, 0.03, 0.1])
 @pytest.mark.parametrize("lag", [0.5, 1.5])
 def test_a_service_in_step_with_the_poller_stops_polling(
-    statement_s: float, lag: float, monkeypatch: pytest.MonkeyPatch
+    statement_s: float, lag: float, pause_s: float, max_rounds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: K3
     db: Any = ScriptedDatabase(seconds_until_work=lambda probes: asyncio.sleep(statement_s, [math.inf] * len(probes)))
     outage, health, clock = Outage(db, Events(Hooks())), Health(), SimulatedTime()
-    service = Idle(db, ServiceHealth(outage, health.beat("idle")), statement_s)
+    service = Idle(db, ServiceHealth(outage, health.beat("idle")), statement_s, pause_s)
     shared = poller.Poller(db, ServiceHealth(outage, health.beat("poller")), [service], poll_s=POLL_S)
 
     async def run_for_100_polls() -> None:
@@ -73,5 +75,5 @@ def test_a_service_in_step_with_the_poller_stops_polling(
         monkeypatch.setattr(module, "monotonic", loop.time)
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         runner.run(run_for_100_polls())
-    assert service.rounds <= 5
+    assert service.rounds <= max_rounds
     assert len(db.called("seconds_until_work")) <= 100

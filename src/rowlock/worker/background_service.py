@@ -137,9 +137,10 @@ class Service(ABC):
             self._pause.over.set_result(None)
 
     def pause_to_extend(self, poll_s: float) -> Pause | None:
-        """Return the current pause, if it ends within the poller's interval `poll_s`, and isn't shorter than that."""
+        """Return the current pause, if it ends before the poller's next result, and isn't shorter than its `poll_s`."""
         pause = self._pause
-        if pause is None or not pause.interval_s or pause.ends_at > monotonic() + poll_s:
+        next_result_at = monotonic() + 1.5 * poll_s  # the next round may start late, and its statement takes time
+        if pause is None or not pause.interval_s or pause.ends_at > next_result_at:
             return None
         return pause if self._scaled_s(pause.interval_s) >= poll_s else None
 
