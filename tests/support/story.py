@@ -116,8 +116,8 @@ def wait_logged(worker: Worker, level: str, text: str, timeout: float = BOUND) -
 def complaints(workers: Iterable[Worker], *, dead: int | None = None) -> list[str]:
     """Return unexpected worker output: errors, tracebacks and warnings.
 
-    `dead` is the id of a job whose death is expected.
+    `dead` is the id of a job or row whose death is expected.
     """
-    death = re.compile(rf"^.* job {dead} .* is dead \(.*\n(Traceback .*\n( .*\n)+.*\n)?", re.MULTILINE)
+    death = re.compile(rf"^.* (job|row) {dead} .* is dead \(.*\n(Traceback .*\n( .*\n)+.*\n)?", re.MULTILINE)
     lines = [line for worker in workers for line in death.sub("", worker.stderr).splitlines()]
     return [line for line in lines if not _EXPECTED.match(line)]
