@@ -44,7 +44,7 @@ def fetch(conn: Connection, statement: TextClause | TextualSelect, params: Mappi
         return _named(result.keys(), result.all())
     query = _query(statement, conn.dialect.paramstyle)
     values = params if query.order is None else tuple([params[name] for name in query.order])
-    raw = conn.connection
+    raw, cursor = conn.connection, None
     try:
         cursor = raw.cursor()
         cursor.execute(query.sql, values)
@@ -52,7 +52,7 @@ def fetch(conn: Connection, statement: TextClause | TextualSelect, params: Mappi
         rows = cursor.fetchall()
         cursor.close()
     except BaseException as error:  # noqa: BLE001 - always raised again
-        _raise(conn, error, query.sql)
+        _raise(conn, error, query.sql, cursor)
     return list(map(query.row_class._make, rows))
 
 
@@ -119,14 +119,14 @@ def _takes_scripts(conn: Connection) -> bool:
 
 
 def _send(conn: Connection, sql: str, params: Params, statements: int) -> list[Result]:
-    raw = conn.connection
+    raw, cursor = conn.connection, None
     try:
         cursor = raw.cursor()
         cursor.execute(sql, params)
         results = _read(cursor, statements)
         cursor.close()
     except BaseException as error:  # noqa: BLE001 - always raised again
-        _raise(conn, error, sql)
+        _raise(conn, error, sql, cursor)
     return results
 
 
@@ -152,13 +152,16 @@ def _next_result(cursor: Any) -> None:
     cursor._rows.extend(await_only(inner.fetchall()))  # noqa: SLF001
 
 
-def _raise(conn: Connection, error: BaseException, sql: str) -> NoReturn:
-    """Raise what SQLAlchemy would have raised. It invalidates the connection after a disconnect or an interrupt."""
+def _raise(conn: Connection, error: BaseException, sql: str, cursor: Any = None) -> NoReturn:
+    """Raise what SQLAlchemy would have raised. It invalidates the connection after a disconnect or an interrupt.
+
+    Otherwise it closes `cursor`, which would keep a SQLite file open for as long as the error lives.
+    """
     if not conn.in_transaction():
         conn.begin()  # sends nothing; without it, an invalidated connection would silently reconnect
     is_drivers = isinstance(error, conn.dialect.loaded_dbapi.Error)  # with a statement, any error would be wrapped
     try:
-        conn._handle_dbapi_exception(error, sql if is_drivers else None, None, None, None)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        conn._handle_dbapi_exception(error, sql if is_drivers else None, None, cursor, None)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except (NotSupportedError, InternalError):
         if conn.dialect.driver == "asyncpg":  # after a migration, its prepared statements can be invalid for good
             conn.invalidate()
