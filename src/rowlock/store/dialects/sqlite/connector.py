@@ -68,11 +68,10 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         # Keep the default `text_factory`, because handlers read the application's tables.
-        cursor = connection.cursor()
-        cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
-        cursor.execute("PRAGMA journal_mode = WAL")  # normally set already
-        cursor.execute("PRAGMA synchronous = FULL")
-        cursor.close()
+        with closing(connection.cursor()) as cursor:
+            cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
+            cursor.execute("PRAGMA journal_mode = WAL")  # normally set already
+            cursor.execute("PRAGMA synchronous = FULL")
 
     def handler_lock_file(self, db: DialectContext) -> Path | None:
         return Path(f"{os.path.realpath(str(db.url.database))}-rowlock-place")
