@@ -7,10 +7,12 @@ from collections.abc import Callable, Collection
 from types import FunctionType
 from typing import Any, Unpack, cast
 
+from msgspec.structs import replace
+
 from rowlock.app import App
 from rowlock.connections import Async, Sync
 from rowlock.errors import DeclarationError
-from rowlock.model.job import Job
+from rowlock.model.job import Call, Job
 from rowlock.model.job_options import DeclareOptions, job_name
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.settings.settings import Settings
@@ -27,6 +29,7 @@ __all__ = [
     "joined_connection",
     "set_defaults",
     "undeclare",
+    "with_new_key",
 ]
 
 
@@ -128,3 +131,16 @@ def joined_connection(app: App, job: Job[Any, Any]) -> Sync | Async | None:
         WrongDatabase: The running transactional handler works in another database than the job's.
     """
     return cast("Sync | Async | None", app._joined(job, None, False))
+
+
+def with_new_key(call: Call) -> Call:
+    """Mark a call's key as one that no job has had. Alone, it is enqueued as fast as one without a key.
+
+    Args:
+        call: What `job.using(key=…).prepare(…)` returns, for example with a random key.
+
+    Returns:
+        A call for `app.enqueue_many`. If the key isn't new after all, an unfinished job with it is still a
+        duplicate, but a succeeded one may not be, despite `dedupe_for`.
+    """
+    return replace(call, request=replace(call.request, has_new_key=True))

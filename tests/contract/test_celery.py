@@ -39,6 +39,7 @@ from rowlock.errors import (
 from rowlock.model.error_text import frames_of
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
+from support.statements import all_statements
 from support.waiting import BOUND, wait_until
 
 # ruff: noqa: F811
@@ -92,6 +93,36 @@ def test_delay_joins_the_callers_transaction(shop: Shop, engine):
     [job] = shop.jobs(search=result.id, search_payloads=False)
     assert (job.job, job.queue, job.state) == ("note", "celery", "succeeded")
     assert json.loads(shop.app.jobs.payload(job.id))["args"] == ["committed"]
+
+
+def test_delay_is_one_insert(shop: Shop, engine, database):
+    # contract: Y1
+    note = shop.task()(get)
+
+    def statements():
+        note.delay(0)  # the first one saves the payload's schema, and checks the connection
+        with all_statements(database) as sent:
+            note.apply_async([1], task_id="the same")
+        return [each for each in sent if "rowlock_job" in each or "lock(" in each.lower()]
+
+    assert len(statements()) == 1
+    with Session(engine) as session, shop.app.bind(session):
+        assert len(statements()) == 1
+        session.commit()
+    assert len(shop.jobs()) == 4
+
+
+def test_a_key_that_isnt_new_after_all_is_a_duplicate(app_factory):
+    # contract: Y1
+    app = app_factory()
+
+    @app.job(max_attempts=1, timeout=5)
+    def note() -> None: ...
+
+    call = adapters.with_new_key(note.using(key="a").prepare())
+    results = [*app.enqueue_many([call]), *app.enqueue_many([call]), *app.enqueue_many([call, call])]
+    assert {each.id for each in results} == {results[0].id}
+    assert [each.created for each in results] == [True, False, False, False]
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Y1: SQLite has one writer")

@@ -42,7 +42,7 @@ PUBLIC = {
     """,
     "rowlock.adapters": """
         declare_task import_in_handler_processes interrupt_after is_handler_process joined_connection set_defaults
-        undeclare
+        undeclare with_new_key
     """,
     "App": """
         astatus status

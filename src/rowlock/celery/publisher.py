@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from kombu.exceptions import OperationalError
 
-from rowlock import Call, Context, Event
+from rowlock import Call, Context, Event, adapters
 from rowlock.celery.message import Stored, TaskMessage
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.errors import DatabaseUnavailable, EncodeError, EnqueueValueError, NotFound
@@ -83,7 +83,8 @@ class Publisher:
             return
         self._recent.last = None
         try:
-            self.jobs.app.enqueue_many([self.prepare(message, self.key(message.id))])
+            call = self.prepare(message, self.key(message.id))
+            self.jobs.app.enqueue_many([call if sender else adapters.with_new_key(call)])
         except DatabaseUnavailable as error:
             raise OperationalError(str(error)) from error
         self._remember(message.id)
@@ -95,7 +96,7 @@ class Publisher:
         after a crash gets the same keys as before. So the next task of its chain, or its retry, is enqueued only once.
         """
         if (sender := self.sender) is None:
-            return f"{task_id}:{secrets.token_hex(4)}"
+            return f"{task_id}:{secrets.token_hex(8)}"
         sender.sent[task_id] += 1
         return f"{task_id}:{sender.ctx.id}.{sender.sent[task_id]}"
 

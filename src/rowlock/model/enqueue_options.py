@@ -112,6 +112,8 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     """The expiry time in UTC, or the milliseconds from the enqueue until then."""
     debounce_ms: int | None = None
     debounce_max_ms: int | None = None
+    has_new_key: bool = False
+    """Whether no job has had the key, so that the insert needn't look for a duplicate first."""
 
     def expires_at(self, enqueued_at: datetime) -> datetime | None:
         """Return when the job expires if it is enqueued at this time, or None for never."""

@@ -119,6 +119,7 @@ class Insertion:
         self._expiring = {
             row.nonce: each for row, each in zip(self._rows, requests, strict=True) if each.expires is not None
         }
+        self._has_new_key = len(requests) == 1 and requests[0].has_new_key and not requests[0].debounce_ms
         self._begin()
         self._debounced = {each.key for each in requests if each.debounce_ms}
         self.windowed = bool(job.dedupe_ms and self._keyed)
@@ -131,7 +132,7 @@ class Insertion:
         self._plain: list[NewJob] = []
         self._keyed: dict[str, NewJob] = {}
         for row in self._rows:
-            if row.key is None:
+            if row.key is None or self._has_new_key:
                 self._plain.append(row)
             else:
                 self._keyed.setdefault(row.key, row)  # if a key repeats, the first request wins
@@ -263,7 +264,10 @@ class Insertion:
             self._insert_keyed(conn, conn)
             self._raise_after_deadline()
         self._insert(conn, self._plain)
+        self._keyed = {row.key: row for row in self._plain if row.key and row.nonce not in self._ids}
         self._plain = []
+        if self._keyed:  # the key wasn't new after all
+            self._write(conn)
 
     def _write_debounced(self, conn: Connection) -> None:
         """Find or insert the keys in Rowlock's own transaction. Debounced keys wait for no other transaction."""
