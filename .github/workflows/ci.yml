@@ -37,13 +37,18 @@ jobs:
           - mysql=8.0.19
           - mysql=8.4
           - mysql=9.6
+          - celery=5.3.6
+          - celery=5.7
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Install the database servers
         run: apt-get update -qq && apt-get install -y -qq postgresql mariadb-server pgbouncer redis-server
+      - name: Start Celery's brokers
+        if: startsWith(matrix.leg, 'celery=') # .ci/run starts them itself
+        run: apt-get install -y -qq rabbitmq-server && service redis-server start && service rabbitmq-server start
       - if: matrix.leg == 'all'
         run: bash .ci/run
       - if: matrix.leg == 'clusters'
