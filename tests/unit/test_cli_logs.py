@@ -105,6 +105,12 @@ def test_a_programs_own_configuration_stays(monkeypatch: pytest.MonkeyPatch, cap
     assert "--log-format json has no effect" in caplog.text
 
 
+def test_the_run_time_doesnt_read_like_a_retrys_delay(caplog: pytest.LogCaptureFixture) -> None:  # contract: V2
+    caplog.set_level(logging.INFO, "rowlock")
+    AttemptLog()(Event("settled", 8, "pay", "default", 1, "retry", 3.0, "pending"))
+    assert "asked for another attempt after running for 3.000 s;" in caplog.messages[0]
+
+
 def test_an_interruption_is_not_blamed_on_a_shutdown(caplog: pytest.LogCaptureFixture) -> None:  # contract: V2
     caplog.set_level(logging.INFO, "rowlock")
     AttemptLog()(Event("settled", 8, "pay", "default", 1, "interrupted", 3.0, "pending"))  # as after a fail-over

@@ -52,7 +52,8 @@ class AttemptLog:
                 asyncio.get_running_loop().call_later(self._until - now, self.sum_up)
             self._others[event.outcome or ""] += 1
             return
-        took = "" if event.seconds is None else f" after {event.seconds:.3f} s"
+        after = "after running for" if event.outcome in ("retry", "snooze") else "after"  # it isn't their delay
+        took = "" if event.seconds is None else f" {after} {event.seconds:.3f} s"
         now_is = "" if event.state == "succeeded" else f"; the {noun(event.is_row)} is {event.state}"
         ended = f"attempt {event.attempt} {_ENDS.get(event.outcome or '', event.outcome)}"
         log.info(

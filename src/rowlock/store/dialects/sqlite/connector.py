@@ -34,8 +34,8 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         # Only application transactions need aiosqlite. Rowlock's own async work runs on `WriterThread`.
         if is_async and importlib.util.find_spec("aiosqlite") is None:
             raise MissingDriver(
-                "on SQLite an async handler in a transaction needs a driver that is not installed: aiosqlite; "
-                "pip install 'rowlock[sqlite-async]', or write the handler as a plain def"
+                "on SQLite, a transaction in async code needs the driver aiosqlite, which isn't installed; "
+                "pip install 'rowlock[sqlite-async]', or use a plain def"
             )
         url = db.url.set(drivername="sqlite+aiosqlite" if is_async else "sqlite+pysqlite")
         return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
