@@ -64,7 +64,9 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--database", action="append", choices=KINDS)
     parser.add_argument("--rounds", type=int, help="of all contenders in turn: 3; the medians count")
     parser.add_argument(
-        "--singles", type=int, help="polls of the idle part, enqueues of the notify part: 1,000; fewer shorten steps"
+        "--singles",
+        type=int,
+        help="polls of the idle part, enqueues of the notify part: 1,000; fewer shorten steps and tenants",
     )
     parser.add_argument("--many", type=int, help="jobs of one batch in the schedules and snapshot parts: 10,000")
     parser.add_argument(
@@ -187,7 +189,7 @@ def _pages(here: Place, options: argparse.Namespace, results: Results) -> None:
 
 
 def _tenants(here: Place, options: argparse.Namespace, results: Results) -> None:
-    schemas = 4 if options.quick else 200
+    schemas = 4 if options.singles < 1_000 else 200
     if here.kind == "postgresql" and not results.has(here.kind, "tenants", {"path": "/", "schemas": schemas}):
         for path, ms in tenants.measure(here, schemas).items():
             text = f"{ms:>7.1f} ms with {schemas} schemas   {path}"

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import statistics
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest import mock
 
 from sqlalchemy import Connection
 from starlette.testclient import TestClient
@@ -14,6 +17,7 @@ from bench.places import Place
 from rowlock import Access, App
 from rowlock.store import history, migrations, workers
 from rowlock.store.database import Database
+from rowlock.web import status_cache
 
 PATHS = ("/failures", "/queues", "/jobs?search=order+7")
 JOBS = 30
@@ -34,10 +38,18 @@ def _fill(conn: Connection, db: Database, *, has_outage: bool) -> None:
     history.add(conn, db, {("default", "shop.charge"): history.Counters(succeeded=JOBS // 3)})
 
 
+def _wait_for_diagnosis() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "rowlock-status":
+            thread.join()
+
+
 def measure(here: Place, schemas: int, times: int = 7) -> dict[str, float]:
     """Return the milliseconds of each page, with an outage in every second schema.
 
-    The overview's figure is a median. "first" is a new dashboard's first overview, and "status" the full diagnosis.
+    The overview reads counts and failures at each request, and takes its other checks from a diagnosis that runs in the
+    background. "/" is its median between two diagnoses, and "/ diagnosing" during one. "first" is a new dashboard's
+    first overview, which doesn't wait for a slow diagnosis. "status" is the diagnosis itself.
     """
     names = [f"tenant_{n}" for n in range(schemas)]
     with closing(App(here.url, settings={"database": {"default": {"schemas": names}}})) as app:
@@ -56,13 +68,16 @@ def measure(here: Place, schemas: int, times: int = 7) -> dict[str, float]:
         def milliseconds(path: str) -> float:
             started = time.perf_counter()
             page = client.get(path).raise_for_status().text
+            assert "be read" not in page, "a schema was left out"
             assert path != "/" or f"are dead in {len(names[::2])} schemas" in page
             return (time.perf_counter() - started) * 1e3
 
         found = {"first": milliseconds("/")}
-        while "still running" in client.get("/").text:
-            time.sleep(2)
-        found["/"] = statistics.median(milliseconds("/") for _ in range(times))
+        _wait_for_diagnosis()
+        for name, pause_s in {"/ diagnosing": 0, "/": math.inf}.items():
+            with mock.patch.object(status_cache, "REFRESH_S", pause_s):
+                found[name] = statistics.median(milliseconds("/") for _ in range(times))
+            _wait_for_diagnosis()
         found |= {path: milliseconds(path) for path in PATHS}
         started = time.perf_counter()
         app.status()

@@ -129,7 +129,7 @@ def test_each_database_is_within_ten_times_the_bounds(tmp_path: Path, kind: str)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
     parts = {"everyday", "idle", "memory", "schedules", "steps", "pages"}
-    parts |= {"postgresql": {"notify", "snapshot"}, "mariadb": {"snapshot"}}.get(kind, set())
+    parts |= {"postgresql": {"notify", "snapshot", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
     assert {row["part"] for row in found} == parts
     within_ten_times_the_bounds(found)
 
