@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from operator import attrgetter
 from typing import TypeVar
 
@@ -13,9 +14,12 @@ from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.counts import Count
 from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.limits import LimitInfo
+from rowlock.store.admin.records import JobRecord
+from rowlock.store.admin.survey import FailureGroup
 from rowlock.store.workers import WorkerInfo
 
 T = TypeVar("T")
+FAILURE_KEY = attrgetter("job", "state", "category", "error")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,24 +74,27 @@ def sum_queues(found: Mapping[str, Iterable[QueueInfo]]) -> list[tuple[QueueInfo
 
 def sum_failures(found: Mapping[str, Iterable[Failure]]) -> list[SharedFailure]:
     """Return the failure groups, latest first."""
+    groups = grouped(found, FAILURE_KEY)
+    for group in groups:
+        group.sort(key=lambda pair: _failed_at(pair[1]), reverse=True)
+    return shared_failures(groups, [group[0][1].latest for group in groups])
+
+
+def shared_failures(
+    groups: Iterable[Sequence[tuple[str, Failure | FailureGroup]]], latest: Iterable[JobRecord]
+) -> list[SharedFailure]:
+    """Return the sum of each group, latest first. A group starts with the schema that has its `latest` job."""
     sums: list[SharedFailure] = []
-    for group in grouped(found, attrgetter("job", "state", "category", "error")):
-        group.sort(key=lambda pair: pair[1].last or pair[1].latest.created_at, reverse=True)
-        newest = group[0][1]
-        sums.append(
-            SharedFailure(
-                newest.job,
-                newest.state,
-                newest.category,
-                newest.error,
-                count=sum(each.count for _, each in group),
-                first=min((each.first for _, each in group if each.first), default=None),
-                last=newest.last,
-                latest=newest.latest,
-                schemas=tuple(name for name, _ in group),
-            )
-        )
-    return sorted(sums, key=lambda each: each.last or each.latest.created_at, reverse=True)
+    for group, record in zip(groups, latest, strict=True):
+        newest, count = group[0][1], sum(each.count for _, each in group)
+        first = min((each.first for _, each in group if each.first), default=None)
+        cause, schemas = (newest.job, newest.state, newest.category, newest.error), tuple(name for name, _ in group)
+        sums.append(SharedFailure(*cause, count, first, newest.last, record, schemas))
+    return sorted(sums, key=_failed_at, reverse=True)
+
+
+def _failed_at(failure: Failure) -> datetime:
+    return failure.last or failure.latest.created_at
 
 
 def sum_limits(found: Mapping[str, Iterable[LimitInfo]]) -> list[tuple[LimitInfo, list[str]]]:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from operator import attrgetter
 from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
 from rowlock.admin.schemas.scope import Scope
-from rowlock.admin.schemas.sums import SharedFailure, grouped, sum_failures, sum_queues
+from rowlock.admin.schemas.sums import FAILURE_KEY, SharedFailure, grouped, shared_failures, sum_failures, sum_queues
 from rowlock.model.settlement import State
 from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.records import listed
@@ -41,7 +40,7 @@ def survey_all(
         return queues + table_queues(conn, db, app, tuple(State)), found.failures
 
     found = scope.read(read)
-    groups = grouped({name: own for name, (_, own) in found.items()}, attrgetter("job", "state", "category", "error"))
+    groups = grouped({name: own for name, (_, own) in found.items()}, FAILURE_KEY)
     newest: dict[str, list[int]] = {}
     for group in groups:
         group.sort(key=lambda pair: pair[1].last.timestamp() if pair[1].last else 0, reverse=True)
@@ -49,14 +48,7 @@ def survey_all(
     loaded = scope.each(lambda name: scope.databases[name].run(listed, newest[name]), newest)
     records = {(name, record.id): record for name, own in loaded.items() for record in own}
     queues = sum_queues({name: queues for name, (queues, _) in found.items()})
-    shared: list[SharedFailure] = []
-    for group in groups:
-        name, last = group[0]
-        if (latest := records.get((name, last.latest_id))) is None:  # it was deleted just now, so use a snapshot
-            return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True)))
-        count = sum(each.jobs for _, each in group)
-        first = min((each.first for _, each in group if each.first), default=None)
-        cause, schemas = (last.job, last.state, last.category, last.error), tuple(name for name, _ in group)
-        shared.append(SharedFailure(*cause, count, first, last.last, latest, schemas))
-    shared.sort(key=lambda each: each.last or each.latest.created_at, reverse=True)
-    return Sums(queues, shared)
+    keys = [(group[0][0], group[0][1].latest_id) for group in groups]
+    if any(key not in records for key in keys):  # a job was deleted just now, so use a snapshot
+        return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True)))
+    return Sums(queues, shared_failures(groups, [records[key] for key in keys]))

@@ -6,6 +6,7 @@ The results are those of `counts.py`, `pause.py` and `failures.py`, which take u
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,14 +27,15 @@ if TYPE_CHECKING:
 _COLUMNS = ("kind", "state", "name", "category", "error", "records", "future", "retrying", "first", "last", "id")
 
 
-class FailureGroup(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class FailureGroup:
     """A `Failure` that has only the id of its newest job."""
 
     job: str
     state: State
     category: str | None
     error: str | None
-    jobs: int
+    count: int
     first: datetime | None
     last: datetime | None
     latest_id: int
