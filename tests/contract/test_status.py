@@ -224,6 +224,7 @@ def test_the_pages_of_a_schedule_show_its_skipped_runs(app: App, table: JobTable
     assert (kinds(app)["skipping_schedule"], kinds(app, max_wait="2h")["skipping_schedule"]) == (True, False)
     reader = Visitor(app.dashboard(authorize=lambda _: Access("bo")))
     assert "7 skipped since" in reader.text("/schedules")
+    assert 'href="/schedule?name=nightly">Schedule &#39;nightly&#39; skips' in reader.get("/schedules").text
     page = reader.text("/schedule?name=nightly")
     assert f"7 runs were skipped in a row, because of job {id}" in page
     assert "It is not due before" in page
@@ -275,7 +276,8 @@ def test_a_batch_that_cannot_end_is_reported(app: App, table: JobTable) -> None:
     assert stuck() == []
     table.change(first, state="blocked", error_category="unknown_job")
     assert stuck() == [f"Batch {batch.id} (then charge) stays open because of a blocked job"]
-    assert stuck()[0] in Visitor(app.dashboard(authorize=by_name)).text("/batches")
+    page = Visitor(app.dashboard(authorize=by_name)).get("/batches").text
+    assert f'href="/batches/{batch.id}">{stuck()[0]}' in page
     execute(app, schema.batch.update().values(waits_for=last))
     execute(app, schema.job.update().values(state="succeeded", finished_at=ago()))
     assert stuck() == []

@@ -88,7 +88,7 @@ def _templates() -> Environment:
         lstrip_blocks=True,
     )
     named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count, listed)
-    filters: dict[str, Any] = {function.__name__: function for function in (*named, frames_of, innermost_frame)}
+    filters: dict[str, Any] = {each.__name__: each for each in (*named, words.subject, frames_of, innermost_frame)}
     environment.filters.update(filters)
     environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
     helpers: Any = {"new_form_id": secrets.token_urlsafe}

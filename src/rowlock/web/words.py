@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from rowlock.model.durations import about
 from rowlock.model.error_text import innermost_frame
+from rowlock.model.problems import Problem
 from rowlock.model.settlement import ErrorCategory, Phase, State
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
@@ -116,6 +117,11 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
     summary, *details = why.clauses
     sentence, more = worker + summary, "; ".join(details)
     return f"{sentence[:1].upper()}{sentence[1:]}.", f"{more[:1].upper()}{more[1:]}"
+
+
+def subject(problem: Problem) -> str:
+    """Return the id of a problem's batch, or the name of its schedule, which its command has: `batches show 7`."""
+    return problem.command[2]
 
 
 def headers(record: JobRecord) -> dict[str, str]:

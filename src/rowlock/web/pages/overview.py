@@ -107,12 +107,15 @@ def _address(page: PageContext, problem: Problem) -> str:
             return page.url_in(problem.database, f"/jobs/{problem.job_id}")
         case ProblemKind.FAILURE_RATE | ProblemKind.RETRYING | ProblemKind.BLOCKED | ProblemKind.DEAD:
             return page.url("/failures")
-        case ProblemKind.CHANGED_SCHEDULE | ProblemKind.BROKEN_SCHEDULE | ProblemKind.LATE_SCHEDULE:
+        case (
+            ProblemKind.CHANGED_SCHEDULE
+            | ProblemKind.BROKEN_SCHEDULE
+            | ProblemKind.LATE_SCHEDULE
+            | ProblemKind.PAUSED_SCHEDULE
+        ):
             return page.url_in(problem.database, "/schedules")
         case ProblemKind.HELD_SUCCESSOR:
             return page.url_in(problem.database, f"/jobs/{problem.job_id}" if problem.job_id else "/workers")
-        case ProblemKind.PAUSED_SCHEDULE:
-            return page.url_in(problem.database, "/schedules")
         case ProblemKind.FULL_LIMIT:
             return page.url("/limits")
         case ProblemKind.STUCK_BATCH:
