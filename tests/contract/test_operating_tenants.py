@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,10 +17,12 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import Access, App, Every
+from rowlock.admin.schemas.problems import merge_problems
 from rowlock.admin.schemas.scope import Scope
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.errors import DatabaseUnavailable
+from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.store.admin import audit, limits
 from rowlock.store.admin.survey import survey
@@ -137,6 +140,13 @@ def test_the_advice_for_a_limit_of_0_resets_no_other_override(shop: Shop, t: Tes
         shop.app.limits.set("partner", concurrency=concurrency, database=schema)
     [problem] = [each for each in shop.app.status().problems if each.kind == "full_limit"]
     assert problem.command == ("limits", "reset", "partner", "--database", "default.acme")
+
+
+def test_a_full_limit_hides_no_limit_of_0_in_another_schema() -> None:  # contract: V6
+    full = Problem(ProblemKind.FULL_LIMIT, "It is full", "Raise it.", limit="partner", database="default.acme")
+    zero = Problem(ProblemKind.FULL_LIMIT, "It is set to 0", "Reset it.", limit="partner", database="default.globex")
+    merged = merge_problems([full, zero, replace(zero, database="default.hooli")], [])
+    assert [each.summary for each in merged] == ["It is full", "It is set to 0 in 2 schemas"]
 
 
 # --- commands -----------------------------------------------------------------------------------------------

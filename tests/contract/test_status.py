@@ -266,6 +266,14 @@ def test_a_limit_or_lock_that_holds_jobs_back_is_named(app: App, table: JobTable
     assert ("Limit 'bank' is set to 0", False) in said()
 
 
+def test_a_limit_is_not_blamed_for_jobs_that_no_worker_serves(app: App, table: JobTable) -> None:  # contract: O8
+    execute(app, schema.limit.insert().values(name="bank", concurrency=2))
+    park(app, table, 2, limit="bank")
+    assert kinds(app) == {"no_workers": True}
+    heartbeat(app, "mail")
+    assert kinds(app) == {"unserved_queue": True}
+
+
 def test_a_batch_that_cannot_end_is_reported(app: App, table: JobTable) -> None:  # contract: O8
     def stuck() -> list[str]:
         return [each.summary for each in app.status().problems if each.kind == "stuck_batch"]

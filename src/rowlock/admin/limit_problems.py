@@ -14,6 +14,7 @@ from rowlock.model.validation import counted
 from rowlock.store.admin.stalled import Parked
 from rowlock.store.db import SqlContext
 from rowlock.store.jobs.capacity import LimitValues, read_numbers
+from rowlock.store.workers import serving
 
 
 def limit_problems(
@@ -24,14 +25,14 @@ def limit_problems(
     for name in sorted(limits.keys() | {each.limit for each in parked if each.limit}):
         lists, values = [each for each in parked if each.limit == name], limits.get(name)
         first, count = min(lists, key=attrgetter("oldest"), default=None), sum(each.jobs for each in lists)
-        is_late = first is not None and now - first.oldest > max_wait
+        late_queues = {each.queue for each in lists if now - each.oldest > max_wait}
         command = ("jobs", "explain", str(first.id)) if first else ()
         if values is None:
             state, advice = "isn't declared by any worker", "Start a worker that declares it."
         elif values.is_set and 0 in (values.concurrency, values.rate):
             state, advice = "is set to 0", "Reset it when the reason is gone. The audit log says who set it."
             command = ("limits", "reset", name)
-        elif is_late:
+        elif any(serving(conn, db, queue) for queue in late_queues):  # else they wait for a worker, not for the limit
             state, advice = f"is full ({_allowed(values)})", "Raise it, or enqueue less. More workers won't help."
         else:
             continue
@@ -41,7 +42,7 @@ def limit_problems(
             f"Limit {name!r} {state}{waiting}",
             advice,
             command,
-            needs_attention=is_late,
+            needs_attention=bool(late_queues),
             count=count,
             limit=name,
             job_id=first.id if first else None,

@@ -40,6 +40,8 @@ def _is_of_failures(problem: Problem) -> bool:
 
 
 def _cause(problem: Problem) -> object:
+    if problem.kind is ProblemKind.FULL_LIMIT:  # the advice tells a full limit from one that is 0 or undeclared
+        return problem.kind, problem.limit, problem.advice
     return problem.kind, problem.queue, problem.table, problem.limit, None if _is_of_failures(problem) else problem.job
 
 
