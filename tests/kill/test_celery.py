@@ -107,6 +107,7 @@ def test_time_limits_and_terminate_in_handler_processes(shop):
     wait_until(lambda: tasks.app.jobs.list(state="cancelled").items)
     assert (len(kit.effects("endless")), dead(kit)) == (1, {"endless": "the task exceeded its time limit of 1 s"})
     assert running.pid != worker.pid
+    assert "say, tidy, total, celery." in worker.stderr  # the start names the built-in tasks last
     assert running.pid in {each.pid for each in kit.effects("process_init")}
 
 

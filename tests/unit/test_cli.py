@@ -146,7 +146,7 @@ def test_a_module_with_one_application_is_enough(cli: Cli, folder: Path) -> None
         ("nowhere.at.all:app", "APP 'nowhere.at.all:app': there is no module 'nowhere' in "),
         ("news:ap", "the module news has no 'ap'; write news:app or news:other"),
         ("news:hello", "'news:hello' is of type rowlock.model.job.Job, not a rowlock.App"),
-        ("news:app.declared_jobs", "is of type builtins.mappingproxy, not a rowlock.App"),
+        ("news:app.declared_jobs", "mappingproxy, not a rowlock.App; write news:app or news:other"),
     ],
 )
 def test_a_wrong_reference_gives_a_one_line_error(cli: Cli, reference: str, says: str) -> None:

@@ -66,16 +66,14 @@ def application(argument: str | None) -> App:
     from rowlock.app import App
 
     apps = {value: name for name, value in vars(module).items() if isinstance(value, App)}
+    there = " or ".join(f"{module_name}:{name}" for name in apps.values()) or f"module:name, {_REMEDY}"
     if not attribute and len(apps) == 1:
         [attribute] = apps.values()
     try:
         attrgetter(attribute)(module)
     except AttributeError:
         what = repr(attribute) if attribute else "single App" if apps else "App"
-        there = " or ".join(f"{module_name}:{name}" for name in apps.values())
-        raise CommandError(
-            f"{reference}: the module {module_name} has no {what}; write {there or f'module:name, {_REMEDY}'}"
-        ) from None
+        raise CommandError(f"{reference}: the module {module_name} has no {what}; write {there}") from None
     try:
         found = parsed._replace(attribute=attribute).resolve(module)
     except Exception as error:
@@ -84,7 +82,7 @@ def application(argument: str | None) -> App:
         raise CommandError(f"{reference} is a function; to call it as a factory, write '{reference.text}()'")
     if not isinstance(found, App):
         kind = f"{type(found).__module__}.{type(found).__qualname__}"
-        raise CommandError(f"{reference} is of type {kind}, not a rowlock.App; name the App, {_REMEDY}")
+        raise CommandError(f"{reference} is of type {kind}, not a rowlock.App; write {there}")
     found._loaded_as(reference.text)
     try:
         found.load()

@@ -144,7 +144,9 @@ def log_plan(app: AppView, worker: Worker) -> None:
         if db.tenant is not None or not slots:
             continue
         queues = ", ".join(f"{counted(size, 'slot')} for {queue!r}" for queue, size in slots.items())
-        jobs = sorted({job.name for job in worker.jobs[name].jobs if job.queue in served})
+        files = {job.name: job.file for job in worker.jobs[name].jobs if job.queue in served}
+        # The application's own jobs come first. Celery alone has nine built-in tasks.
+        jobs = [job for _, job in sorted(("site-packages" in file, job) for job, file in files.items())]
         more = f" and {len(jobs) - MAX_NAMED} more" if len(jobs) > MAX_NAMED else ""
         named = f"; {counted(len(jobs), 'job')}: {', '.join(jobs[:MAX_NAMED])}{more}" if jobs else ""
         log.info("database %r (%s): %s%s", name, where(db), queues, named)
