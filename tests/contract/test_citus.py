@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, QueueTable, RowLock
+from rowlock import App, Context, QueueTable, RowLock, Signal
 from rowlock.errors import EnqueueBusy, StartRefused, UnsupportedDatabase
 from support import citus
 from support.databases import Database
@@ -59,6 +59,26 @@ def test_the_lock_timeout_reaches_the_node(app: App, engine: sa.Engine) -> None:
         keyed.using(conn).enqueue()
         with pytest.raises(EnqueueBusy):
             keyed.enqueue()
+
+
+# contract: V5
+@CLUSTER
+def test_children_and_signals_wake_a_waiting_job(app_factory: Callable[..., App]) -> None:
+    app, go, seen = app_factory(), Signal[int]("go"), list[int]()
+
+    @app.job(name="child", max_attempts=1, timeout=60, keep_result="1h")
+    def child() -> int:
+        return 1
+
+    @app.job(name="parent", max_attempts=1, timeout=60)
+    def parent(ctx: Context) -> None:
+        seen.append(ctx.child("child", child.prepare()) + ctx.wait_signal("go", go, timeout="1d"))
+
+    id_ = parent.enqueue().id
+    with app.worker_thread():
+        wait_until(lambda: "'go'" in app.jobs.explain(id_).sentence)
+        parent.signal(go, 2, id=id_)
+        wait_until(lambda: seen == [3])
 
 
 # contract: V5

@@ -92,7 +92,7 @@ READY = ""
 """The `wait_key` of a job without a lock or a limit."""
 LIMITED = "limited"
 """The `wait_key` of a job that has a lock or a limit, and isn't on a wait list."""
-UNPARK = f"wait_key = CASE wait_key WHEN '{READY}' THEN '{READY}' ELSE '{LIMITED}' END"
+UNPARK = f"wait_key = CASE WHEN wait_key = '{READY}' THEN '{READY}' ELSE '{LIMITED}' END"
 """The SET clause that takes a job off its wait list. Otherwise a retry could be stuck on a deleted list."""
 
 
