@@ -39,6 +39,7 @@ class CitusEnqueue(PostgreSQLEnqueue):
     """`dialect.enqueue` for Citus."""
 
     lock_timeout_needs_transaction: ClassVar[bool] = True
+    forward_timeout: ClassVar[str | None] = sql.FORWARD_TIMEOUT
 
     def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
         # Send NOTIFY separately: the INSERT runs on a Citus node, but Rowlock's workers listen on the coordinator.

@@ -79,6 +79,14 @@ It also reapplies `override_table_visibility`. The session reset after each hand
 `pg_settings` doesn't list it.
 """
 
+FORWARD_TIMEOUT = """
+DO $rowlock$ DECLARE propagation text = current_setting('citus.propagate_set_commands', true); BEGIN
+  SET LOCAL citus.propagate_set_commands = 'local';
+  EXECUTE 'SET LOCAL lock_timeout = ' || quote_literal(current_setting('lock_timeout'));
+  PERFORM set_config('citus.propagate_set_commands', propagation, true);
+END $rowlock$"""
+"""Send the lock timeout of a caller's transaction to the nodes. Citus passes on SET LOCAL, but not `set_config`."""
+
 FIRST_SHARD = """
 SELECT s.shardid, pg_has_role(c.relowner, 'USAGE') FROM pg_dist_partition own
   JOIN pg_dist_partition p ON p.colocationid = own.colocationid

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
 
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for PostgreSQL."""
+
+    forward_timeout: ClassVar[str | None] = None
+    """A statement that sends the transaction's lock timeout to the server with the rows, if that is another one."""
 
     def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
         # Use the statement's start time for all rows. The caller's transaction may have started long ago.
@@ -81,17 +84,17 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
 
     def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
-        return KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve_free()
+        return KeyLocks(conn, job, keys, installation_id(self.dialect, db), self.forward_timeout).reserve_free()
 
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:
         if not db.in_transaction(conn):  # Rowlock's own transactions can rely on their lock timeout
-            KeyLocks(conn, job, keys, installation_id(self.dialect, db)).reserve(db.wait_ms)
+            KeyLocks(conn, job, keys, installation_id(self.dialect, db), self.forward_timeout).reserve(db.wait_ms)
 
     def needs_savepoint(self, conn: Connection, db: DialectContext) -> bool:
         return not db.in_transaction(conn) and conn.info.get(NEEDS_SAVEPOINT, False)
 
     def insert_within(self, conn: Connection, timeout_ms: int, insert: Callable[[], None]) -> bool:
-        return insert_within(conn, timeout_ms, insert)
+        return insert_within(conn, timeout_ms, insert, self.forward_timeout)
 
     def tables_id(self, conn: Connection, db: DialectContext) -> object:
         return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()

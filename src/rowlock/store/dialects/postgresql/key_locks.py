@@ -75,10 +75,13 @@ SELECT CAST(:job AS text), '', '', k.key, 1, 1 FROM unnest(CAST(:keys AS text[])
 
 
 class KeyLocks:
-    """The keys of one job that a transaction is about to insert. `installation` is SQL that identifies the tables."""
+    """The keys of one job that a transaction is about to insert.
 
-    def __init__(self, conn: Connection, job: str, keys: Sequence[str], installation: str) -> None:
-        self._conn, self._job, self._keys = conn, job, sorted(keys)
+    `installation` is SQL that identifies the tables. `forward` is SQL that must follow each change of the lock timeout.
+    """
+
+    def __init__(self, conn: Connection, job: str, keys: Sequence[str], installation: str, forward: str | None) -> None:
+        self._conn, self._job, self._keys, self._forward = conn, job, sorted(keys), forward
         self._statement = cached_text(_LOCK.format(installation=installation))
         self._autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))
 
@@ -142,6 +145,8 @@ class KeyLocks:
         undo = _UNDO if _begin_trial(conn) else ["ROLLBACK"]
         conn.exec_driver_sql(f"SELECT set_config('lock_timeout', '{timeout_ms}', true)")
         try:
+            if self._forward:
+                conn.exec_driver_sql(self._forward)
             conn.execute(cached_text(_TRIAL), {"job": self._job, "keys": list(keys)})
         except DBAPIError as error:
             if (refusal := error_number(error)) not in (_LOCK_TIMEOUT, _SERIALIZATION_FAILURE):
@@ -152,14 +157,18 @@ class KeyLocks:
         return refusal
 
 
-def insert_within(conn: Connection, timeout_ms: int, insert: Callable[[], None]) -> bool:
+def insert_within(conn: Connection, timeout_ms: int, insert: Callable[[], None], forward: str | None) -> bool:
     """Call `insert` in a savepoint with a lock timeout. Return False if it timed out, and was rolled back."""
     is_savepoint = _begin_trial(conn)
     end: Sequence[str] = () if is_savepoint else ["ROLLBACK"]  # other errors abort the caller's transaction as usual
     try:
         [own] = fetch(conn, cached_text(_SET_TIMEOUT), {"timeout": str(timeout_ms)})
+        if forward:
+            conn.exec_driver_sql(forward)
         insert()
         conn.execute(cached_text("SELECT set_config('lock_timeout', :timeout, true)"), {"timeout": own.timeout})
+        if forward:
+            conn.exec_driver_sql(forward)
         end = ["RELEASE SAVEPOINT rowlock_trial" if is_savepoint else "COMMIT"]
     except DBAPIError as error:
         if error_number(error) != _LOCK_TIMEOUT:
