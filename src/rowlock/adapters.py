@@ -141,6 +141,7 @@ def with_new_key(call: Call) -> Call:
 
     Returns:
         A call for `app.enqueue_many`. If the key isn't new after all, an unfinished job with it is still a
-        duplicate, but a succeeded one may not be, despite `dedupe_for`.
+        duplicate, but a succeeded one may not be, despite `dedupe_for`. If your transaction can't see that job,
+        the enqueue may raise `TransactionConflict` or `EnqueueBusy`.
     """
     return replace(call, request=replace(call.request, has_new_key=True))
