@@ -317,6 +317,14 @@ def test_a_user_sees_and_changes_only_their_schemas(shop: Shop, t: TestApp, sche
     assert (dead(shop.app), paused(shop.app)) == ([0, 2, 1, 0], ALL[1:])
 
 
+def test_the_list_of_schedules_names_the_schema_even_if_only_one_has_any(shop: Shop, cli: Cli) -> None:  # contract: V6
+    with shop.app.in_schema("acme"):
+        shop.app.schedules.put("monthly", shop.charge.prepare(7), "@monthly")
+    header, row = cli("schedules", "list").out.splitlines()
+    assert (header.split()[:2], row.split()[:2]) == (["name", "database"], ["monthly", "default.acme"])
+    assert "database" not in cli("schedules", "list", "--schema", "acme").out
+
+
 def test_a_tenants_user_cant_change_a_declared_schedule(shop: Shop) -> None:  # contract: V6, D3
     @shop.app.job(name="nightly", schedule=Every("1d"))
     def nightly() -> None: ...

@@ -88,11 +88,11 @@ def list_(
     """
     with closing(application(app)) as loaded_app:
         found = loaded_app.schedules.list(search=search, after=after, limit=limit, database=database)
+        several = ["database"] if database is None and len(loaded_app.databases) > 1 else []
     by_database = {name: list(infos) for name, infos in groupby(found, lambda info: info.database)}
     if json:
         output.document([_document(each) for each in found])
     else:
-        several = ["database"] if len(by_database) > 1 else []
         columns = ["name", *several, "state", "expression", "last", "last_state", "next", "lag"]
         columns += ["skipped"] if any(each.skipped for each in found) else []
         output.table(columns, [[_cell(each, column) for column in columns] for each in found])
