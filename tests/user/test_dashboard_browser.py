@@ -136,6 +136,8 @@ def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
         page = chromium.new_page()
         page.goto(address)
         assert page.locator("h1").inner_text() == "1 problem needs you"
+        lines = page.evaluate("document.querySelector('td .bad[title$=PartnerDown]').getClientRects().length")
+        assert lines == 1  # the list of schemas leaves room for the error's name
         page.get_by_text("24 jobs are dead in 12 schemas: shop.charge (PartnerDown)").click()
         page.get_by_role("link", name="Replay all").click()
         page.get_by_role("heading", name="Replay 24 jobs in 12 schemas?").wait_for()
