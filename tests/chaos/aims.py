@@ -100,9 +100,12 @@ def cut_statements(url: str, should_cut: Callable[[str], bool]) -> Iterator[None
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
             raise error
-        kill = "SELECT pg_terminate_backend(pg_backend_pid())" if url.startswith("postgres") else "KILL CONNECTION_ID()"
         with suppress(Exception):  # each driver has its own error for this
-            cursor.execute(kill)
+            if url.startswith("postgres"):
+                cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+            else:
+                cursor.execute("ROLLBACK")  # on Galera, KILL would commit the open transaction
+                cursor.execute("KILL CONNECTION_ID()")
 
     original = _ConnectionFairy.cursor
     with patch.object(_ConnectionFairy, "cursor", lambda *a, **k: _Cursor(original(*a, **k), before)):

@@ -22,6 +22,7 @@ from support.waiting import in_threads, wait_until
 
 pytestmark = [pytest.mark.rest, pytest.mark.mariadb, pytest.mark.timeout(400)]
 Nodes = tuple[GaleraNode, GaleraNode]
+MAIL = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
 
 
 @pytest.fixture(scope="module")
@@ -55,12 +56,11 @@ def app_on(node: GaleraNode, **settings: str) -> closing[App]:
 @pytest.mark.parametrize("claim", [RowLock(), AdvisoryLock("mail")], ids=["row", "advisory"])
 def test_claims_by_lock_are_refused(nodes: Nodes, claim: Any) -> None:  # contract: V1
     nodes[0].execute("CREATE TABLE mail (id int PRIMARY KEY)")
-    table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
 
     def start(**settings: str) -> None:
         with app_on(nodes[0], **settings) as app:
 
-            @app.subscribe(QueueTable(table, id="id", claim=claim))
+            @app.subscribe(QueueTable(MAIL, id="id", claim=claim))
             def send() -> None: ...
 
             app.migrate()
@@ -83,6 +83,53 @@ def test_a_worker_warns_unless_there_is_one_writer(nodes: Nodes, caplog: pytest.
             app.migrate()
             with app.worker_thread():
                 assert caplog.text.count("is a Galera cluster") == warnings
+
+
+def test_a_failed_handlers_writes_reach_no_node(nodes: Nodes) -> None:  # contract: V1
+    here = nodes[0]
+    here.execute("CREATE TABLE mail (id int PRIMARY KEY)")
+    here.execute("CREATE TABLE sent (id int PRIMARY KEY)")
+    here.execute("INSERT INTO mail VALUES (1)")
+    runs = list[int]()
+    with app_on(here, writers="one") as app:
+
+        @app.subscribe(QueueTable(MAIL, id="id", claim=RowLock()), transactional=True)
+        def send(ctx: Context) -> None:
+            runs.append(ctx.attempt)
+            ctx.connection.exec_driver_sql(f"INSERT INTO sent VALUES ({len(runs)})")
+            if len(runs) == 1:
+                raise ValueError
+
+        app.migrate()
+        with app.worker_thread():
+            wait_until(lambda: here.execute("SELECT count(*) FROM mail") == 0)
+    assert [node.execute("SELECT min(id) FROM sent") for node in nodes] == [2, 2]
+
+
+@pytest.mark.usefixtures("cluster")  # it skips the test if Galera is missing
+def test_a_node_without_a_binary_log_is_reported(caplog: pytest.LogCaptureFixture) -> None:  # contract: V1
+    node = GaleraNode("alone")
+    node.has_binary_log = False
+    with ExitStack() as cleanup:
+        cleanup.callback(node.remove)
+        node.launch()
+        wait_for(node.name, node.is_writable)
+        node.execute("CREATE TABLE mail (id int PRIMARY KEY)")
+        with app_on(node, writers="one") as app:
+
+            @app.job
+            def works() -> None: ...
+
+            app.migrate()
+            with app.worker_thread():
+                assert "without a binary log" in caplog.text
+        with app_on(node, writers="one") as app:
+
+            @app.subscribe(QueueTable(MAIL, id="id", claim=RowLock()))
+            def send() -> None: ...
+
+            with pytest.raises(StartRefused, match=r"'mail' .* Set log_bin on every node"), app.worker_thread():
+                pass
 
 
 @pytest.mark.parametrize("before", ["CREATE TABLE", "CREATE INDEX", "INSERT INTO rowlock_meta"])

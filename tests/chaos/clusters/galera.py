@@ -14,6 +14,8 @@ PROVIDER = Path("/usr/lib/galera/libgalera_smm.so")
 
 
 class GaleraNode(Node, OwnMariaDB):
+    has_binary_log = True
+
     def __init__(self, name: str) -> None:
         if not (PROVIDER.exists() and shutil.which("rsync")):
             raise CannotStart("Galera is missing: apt-get install mariadb-server galera-4 rsync")
@@ -34,6 +36,7 @@ class GaleraNode(Node, OwnMariaDB):
             *super().command(),
             "--max-connections=300",
             "--binlog-format=ROW",
+            "--log-bin=binlog" if self.has_binary_log else "--skip-log-bin",
             "--innodb-autoinc-lock-mode=2",
             "--innodb-flush-log-at-trx-commit=1",
             "--innodb-log-file-size=32M",

@@ -21,7 +21,7 @@ TRY_S = 30.0
 
 
 async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequence[Subscription[Any]]) -> None:
-    """Raise `StartRefused` if a pooler or a multi-primary cluster makes a subscription's locks ineffective."""
+    """Raise `StartRefused` if a pooler or a cluster makes a subscription's locks ineffective or unsafe."""
     locked = [each.name for each in subscriptions if is_held(each.table.claim)]
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
     if db.pooler and keyed and await bounded(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
@@ -32,6 +32,12 @@ async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequen
         )
     if locked and (problem := await bounded(db, multi_primary_problem(app, db), TRY_S)):
         raise StartRefused(f"subscription {locked[0]!r} holds its rows by locks, but {problem}. Or use claim=Lease(…)")
+    # A failed handler's writes are rolled back to a savepoint, so that its row stays locked.
+    if locked and (server := await bounded(db, db.aread(db.dialect.catalog.savepoint_problem), TRY_S)):
+        raise StartRefused(
+            f"subscription {locked[0]!r} holds its rows by locks, but database {db.name!r} is {server}, or use "
+            f"claim=Lease(…)"
+        )
 
 
 def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iterator[tuple[str, str]]:

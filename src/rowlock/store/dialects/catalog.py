@@ -57,6 +57,10 @@ class CatalogHooks(ABC):
         """Describe the cluster if it has several primaries, which don't share locks. Otherwise return None."""
         return None
 
+    def savepoint_problem(self, conn: Connection, db: DialectContext) -> str | None:
+        """Describe the server and the remedy if it can't safely roll back to a savepoint. Otherwise return None."""
+        return None
+
     def lost_migration_race(self, error: BaseException) -> bool:
         """Return whether a concurrent migration on another primary may have caused this error."""
         return False

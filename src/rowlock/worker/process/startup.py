@@ -118,6 +118,8 @@ async def _check_database(app: AppView, db: Database, worker: Worker, dead: Coll
         await consumer.prepare()
     if problem := await bounded(db, multi_primary_problem(app, db), TRY_S):
         log.warning("%s. Otherwise claims conflict, and finished jobs can run again", problem)
+    if server := await bounded(db, db.aread(db.dialect.catalog.savepoint_problem), TRY_S):
+        log.warning("database %r is %s. Otherwise the nodes can end up with different rows", db.name, server)
     if dead:
         await bounded(db, db.arun(free, dead), TRY_S)
     return await bounded(db, db.aread(paused), TRY_S)

@@ -71,5 +71,15 @@ class MySQLCatalog(CatalogHooks):
         several = variables.get("group_replication_single_primary_mode") == "OFF"
         return "a cluster with several primaries" if several else None
 
+    def savepoint_problem(self, conn: Connection, db: DialectContext) -> str | None:
+        # Seen on MariaDB 10.11.19, if the transaction had read but not written before the savepoint.
+        rows = conn.exec_driver_sql("SHOW VARIABLES WHERE variable_name IN ('wsrep_on', 'log_bin')")
+        if {row.Variable_name: row.Value for row in rows} != {"wsrep_on": "ON", "log_bin": "OFF"}:
+            return None
+        return (
+            "a Galera node without a binary log, which can replicate writes that were rolled back to a savepoint. "
+            "Set log_bin on every node"
+        )
+
     def lost_migration_race(self, error: BaseException) -> bool:
         return server.code(error) in server.ALREADY_EXISTS | server.CONFLICTS
