@@ -356,6 +356,21 @@ async def test_a_start_waits_for_a_table_that_somebody_alters(
         await live.app.aclose()
 
 
+@pytest.mark.databases("postgresql", reason="M5: there, a read can get a lock timeout without a cluster")
+async def test_a_start_waits_after_a_lock_timeout(
+    live: Live, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: M5
+    try:
+        with engine.begin() as other:
+            other.execute(sa.text("LOCK TABLE rowlock_meta IN ACCESS EXCLUSIVE MODE"))
+            starting = asyncio.create_task(prepare(live.app, wait=True))
+            await wait_until_async(lambda: starting.done() or "lock timeout or a conflict; waiting" in caplog.text)
+        await starting
+    finally:
+        await live.app.aclose()
+
+
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: a file has no sessions")
 async def test_startup_is_retried_after_its_session_is_killed(
     live: Live, dialect: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

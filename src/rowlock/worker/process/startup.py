@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.validation import counted
@@ -57,7 +58,7 @@ async def prepare(
     for db in databases:
         seconds, automatic = TRY_S if wait else FAIL_FAST_S, _auto_migrate(app, db.name)
         installation = await _retry_while_unavailable(
-            partial(_installation, db, seconds, automatic=automatic), wait=wait
+            db, partial(_installation, db, seconds, automatic=automatic), wait=wait
         )
         if other := installations.get(installation):
             raise StartRefused(
@@ -74,7 +75,7 @@ async def prepare(
     else:
         await worker.enter_lifespan()
     for db in databases:
-        queues = await _retry_while_unavailable(partial(_check_database, app, db, worker, dead), wait=wait)
+        queues = await _retry_while_unavailable(db, partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))
 
 
@@ -259,7 +260,7 @@ def _auto_migrate(app: AppView, name: str) -> bool:
     return True if configured is None else configured.auto_migrate
 
 
-async def _retry_while_unavailable(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
+async def _retry_while_unavailable(db: Database, step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
     pauses = Pauses()
     logged = False
     while True:
@@ -268,9 +269,15 @@ async def _retry_while_unavailable(step: Callable[[], Awaitable[T]], *, wait: bo
         except DatabaseUnavailable as error:
             if not wait:
                 raise
-            if not logged:
-                logged = True
-                log.warning("%s; waiting until it is available", error)
+            problem = str(error)
+        except DBAPIError as error:
+            # A table can be locked for maintenance. Galera also gives these errors while it loses its quorum.
+            if not (wait and db.dialect.errors.is_transient(error)):
+                raise
+            problem = f"database {db.name!r} ({where(db)}) answered with a lock timeout or a conflict"
+        if not logged:
+            logged = True
+            log.warning("%s; waiting until it is available", problem)
         await asyncio.sleep(pauses.next())
 
 
