@@ -142,6 +142,8 @@ class Run:
             print(omission)
         if not self._wait("starting", lambda: sum(not host.is_ready() for host in hosts)):
             raise CannotStart(f"the workers didn't start; see {options.output / 'logs'}")
+        # A schedule begins when a worker first stores it (T4). On a busy machine, that is seconds after "ready".
+        self._wait("starting", lambda: self._query(snapshot.missing_schedules))
         since = self._query(snapshot.database_time)
         self._started = time.monotonic()
         self._log_setup(since)

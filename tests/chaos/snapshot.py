@@ -63,6 +63,11 @@ def renewed_leases(connection: sa.Connection) -> set[tuple[int, float, float]]:
     return {(id, claimed, expires) for id, claimed, expires in leases if expires > claimed + LEASE + 0.1}
 
 
+def missing_schedules(connection: sa.Connection) -> int:
+    """Count the declared schedules that no worker has stored yet."""
+    return max(0, len(SCHEDULES) - connection.scalar(sa.text("SELECT count(*) FROM rowlock_schedule")))
+
+
 def schedule_backlog(connection: sa.Connection, since: float, until: float) -> int:
     """Count the schedules that haven't reached `until`, and their unfinished jobs from before it."""
     query = f"SELECT job, run_at, created_at, {_ACTIVE} AS active FROM rowlock_job WHERE job LIKE 'schedule.%'"
