@@ -60,8 +60,10 @@ class Citus(Target):
         for _ in range(TRIES):
             try:
                 node = citus.move(self._url, schema, mode)
-            except sa.exc.OperationalError as error:  # a transaction can lock tables in another order than the move
-                if "deadlock" not in str(error):
+            except sa.exc.DBAPIError as error:
+                # A transaction can lock tables in another order than the move. And Citus refuses a move until it has
+                # dropped the copies that the previous one left on that node.
+                if "deadlock" not in str(error) and "orphaned shard" not in str(error):
                     raise
             else:
                 return f"{schema} moved to {node.host}:{node.port}"
