@@ -239,7 +239,7 @@ class Context:
         Args:
             name: The step's name, 1..255 bytes. It must be unique in the job.
             function: The work. Its return annotation is the type of the result. Without one, the result can be JSON,
-                a standard value such as a `UUID`, a `datetime` or a `Decimal`, or a collection of these.
+                a standard value such as a `UUID` or a `datetime`, a pydantic model, or a collection of these.
             *args: The function's positional arguments. They aren't saved or compared.
             **kwargs: The function's keyword arguments.
 

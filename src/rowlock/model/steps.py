@@ -27,7 +27,7 @@ class Signal(Generic[T]):
     """A kind of message for a job that waits: `approval = Signal[Decision]("approval")`.
 
     Send one with `job.signal`, and receive it with `ctx.wait_signal`. The value can have any type that a job's
-    parameter can have. Without a type, it is a JSON value.
+    parameter can have, or be any pydantic model. Without a type, it is a JSON value.
 
     Args:
         name: The name under which its values are stored, 1..255 bytes.
@@ -48,7 +48,7 @@ class Published(Generic[T]):
     """A value that a job shows to other programs: `status = Published[Status]("status")`.
 
     Write it with `ctx.publish`, and read it with `job.published`. It can have any type that a job's parameter can
-    have. Without a type, it is a JSON value.
+    have, or be any pydantic model. Without a type, it is a JSON value.
 
     Args:
         name: The name under which it is stored, 1..255 bytes.

@@ -28,7 +28,7 @@ class KeptResult:
     """
 
     def __init__(self, tp: Any, keep: timedelta, *, job: str, names: Mapping[str, Any]) -> None:
-        self._wire: WireType[Any] = wire_type(tp, where=f"{job}: the result", localns=names)
+        self._wire: WireType[Any] = wire_type(tp, where=f"{job}: the result", localns=names, open_models=True)
         self.keep_ms = whole_ms(keep)
 
     def outcome_of(self, value: Any, max_bytes: int) -> Any:

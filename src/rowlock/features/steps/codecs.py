@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache, partial
 from types import FunctionType
-from typing import Any, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_overloads
 
-from rowlock.errors import ArgumentError, EncodeError
+from rowlock.errors import ArgumentError, DeclarationError, EncodeError
 from rowlock.model.payload.codec import WireType, wire_type
 from rowlock.model.payload.standard_value import STANDARD
 from rowlock.model.signature import is_outcome_type, members_of, names_around, resolve_annotation
@@ -20,7 +20,18 @@ _UNTYPED = WireType[Any](None, "the result", STANDARD)
 
 def result_codec(function: Callable[..., Any]) -> WireType[Any]:
     """Return the codec for what a function returns: by its annotation, if any. Raises `DeclarationError`."""
-    members = [each for each in members_of(_return_type(function)) if not is_outcome_type(each)]
+    plain = _plain_function(function)
+    try:
+        return _result_codec(_return_type(plain))
+    except DeclarationError:
+        # Its annotation covers all overloads, such as an SDK's `Reply | Stream`. The result tells which was called.
+        if isinstance(plain, FunctionType) and get_overloads(plain):
+            return _UNTYPED
+        raise
+
+
+def _result_codec(returned: Any) -> WireType[Any]:
+    members = [each for each in members_of(returned) if not is_outcome_type(each)]
     if all(each is None or each is type(None) or each is Any or isinstance(each, TypeVar) for each in members):
         return _UNTYPED
     return _codec(Union[tuple(members)], "the result")  # noqa: UP007 - the members are only known at run time
@@ -61,7 +72,7 @@ def _value_type(signal: Signal[Any] | Published[Any]) -> Any:
     return next(iter(get_args(getattr(signal, "__orig_class__", None))), Any)
 
 
-def _return_type(function: Any) -> Any:
+def _plain_function(function: Any) -> Any:
     while isinstance(function, partial):
         function = cast("Any", function).func
     if isinstance(function, type):
@@ -69,7 +80,12 @@ def _return_type(function: Any) -> Any:
     plain = inspect.unwrap(function)
     if not inspect.isroutine(plain):  # an object with `__call__`
         plain = inspect.unwrap(plain.__call__)
-    plain = getattr(plain, "__func__", plain)
+    return getattr(plain, "__func__", plain)
+
+
+def _return_type(plain: Any) -> Any:
+    if isinstance(plain, type):
+        return plain
     if not isinstance(plain, FunctionType) or "return" not in plain.__annotations__:
         return Any
     annotation, names = plain.__annotations__["return"], names_around(plain, {})
@@ -81,11 +97,11 @@ def _codec(tp: Any, where: str) -> WireType[Any]:
     try:
         hash(tp)
     except TypeError:  # an Annotated with extras that can't be hashed
-        return wire_type(tp, where=where)
+        return wire_type(tp, where=where, open_models=True)
     return _kept_codec(tp, where)
 
 
 @lru_cache(maxsize=1_024)
 def _kept_codec(tp: Any, where: str) -> WireType[Any]:
     """Keep codecs alive. `wire_type` caches them weakly, so each step would compile its type again."""
-    return wire_type(tp, where=where)
+    return wire_type(tp, where=where, open_models=True)

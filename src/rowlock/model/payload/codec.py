@@ -137,29 +137,35 @@ _compiled: WeakValueDictionary[Any, WireType[Any]] = WeakValueDictionary()
 
 
 @overload
-def wire_type(tp: type[T], *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[T]: ...
+def wire_type(
+    tp: type[T], *, where: str, localns: Mapping[str, Any] | None = None, open_models: bool = False
+) -> WireType[T]: ...
 @overload
-def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]: ...
-def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]:
+def wire_type(
+    tp: Any, *, where: str, localns: Mapping[str, Any] | None = None, open_models: bool = False
+) -> WireType[Any]: ...
+def wire_type(
+    tp: Any, *, where: str, localns: Mapping[str, Any] | None = None, open_models: bool = False
+) -> WireType[Any]:
     """Return the codec of a type. Each type is compiled once.
 
     `tp` is a payload class, possibly parameterized, or the type of a single value. `where` is the message prefix, as
-    in "job news.publish". `localns` has names of an enclosing function that annotations use.
+    in "job news.publish". `localns` has names of an enclosing function that annotations use. For `open_models`,
+    see `Compiler`.
 
     Raises `DeclarationError`, with the path to the field.
     """
     try:
-        known = _compiled.get(tp)
+        known = _compiled.get((tp, open_models))
     except TypeError:  # an Annotated with extras that can't be hashed
-        return _compile(tp, where, localns)
+        return _compile(tp, where, Compiler(localns, open_models=open_models))
     if known is None:
-        known = _compiled[tp] = _compile(tp, where, localns)
+        known = _compiled[tp, open_models] = _compile(tp, where, Compiler(localns, open_models=open_models))
     return known
 
 
-def _compile(tp: Any, where: str, localns: Mapping[str, Any] | None) -> WireType[Any]:
+def _compile(tp: Any, where: str, compiler: Compiler) -> WireType[Any]:
     name = getattr(tp, "__name__", None) or str(tp)
-    compiler = Compiler(localns)
     shape = compiler.compile(tp, Place(where, name))
     plain = plain_type(tp)
     payload_class = (get_origin(plain) or plain) if shape.kind == "payload class" else None

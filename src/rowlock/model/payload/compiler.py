@@ -28,9 +28,11 @@ from rowlock.model.payload.containers import (
 )
 from rowlock.model.payload.json_value import JSON
 from rowlock.model.payload.model_id import ModelId, identity, resolve_key, why_forbidden
+from rowlock.model.payload.pydantic_models import is_open_model
 from rowlock.model.payload.pydantic_types import constrained_shape, is_constraint, is_pydantic_type, pydantic_shape
 from rowlock.model.payload.scalars import INT_MAX, INT_MIN, SCALARS
 from rowlock.model.payload.shape import Shape
+from rowlock.model.payload.standard_value import open_model_shape
 from rowlock.model.payload.unions import Member, union_shape
 from rowlock.model.signature import members_of, plain_type
 
@@ -50,9 +52,14 @@ _MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
 
 
 class Compiler:
-    """Compiles the types of one declaration. `localns` is an extra namespace for resolving annotations."""
+    """Compiles the types of one declaration. `localns` is an extra namespace for resolving annotations.
 
-    def __init__(self, localns: Mapping[str, Any] | None) -> None:
+    `open_models` allows pydantic models with extra fields or a root. A job's arguments can't have them, because no
+    fingerprint could describe their fields.
+    """
+
+    def __init__(self, localns: Mapping[str, Any] | None, *, open_models: bool = False) -> None:
+        self._open_models = open_models
         self._localns = localns
         self._classes: dict[Any, ClassShape] = {}
         self._unfinished: set[Any] = set()
@@ -159,6 +166,8 @@ class Compiler:
             return _enum(cls, list(cls), place)
         if tuple in cls.__mro__:
             raise place.error(f"{cls.__name__} is a NamedTuple. Use a frozen dataclass instead.")
+        if self._open_models and is_open_model(cls):
+            return open_model_shape(cls)
         if reader_of(cls) is None and is_pydantic_type(cls):
             return pydantic_shape(tp, _label(tp), place)
         return self._payload_class(tp, cls, place)

@@ -1,6 +1,10 @@
 """The codec for a step's result without a declared type: JSON, in which other standard values carry a type tag.
 
 A tagged value is an object with one key, as in `{"$UUID": "…"}`. A dict that could be mistaken for one is tagged, too.
+
+A pydantic model is stored as pydantic's JSON, if that gives the same model back. An SDK builds its replies without
+validation, so it may not. Then the model is stored as `{"$fields": …}`. If no annotation says the class of a
+model, that is stored too, as `{"$model": ["module:Class", …]}`.
 """
 
 # This module checks values of any type, so pyright's "Unknown" is expected here.
@@ -9,12 +13,14 @@ A tagged value is an object with one key, as in `{"$UUID": "…"}`. A dict that 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
+from rowlock.model.payload import pydantic_models as models
 from rowlock.model.payload.json_value import JSON
 from rowlock.model.payload.scalars import SCALARS
-from rowlock.model.payload.shape import Shape, TypeMismatch
+from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_kind
 
 _TAGGED = {cls: shape for cls, shape in SCALARS.items() if cls not in (bool, int, float, str)}
 _READERS: dict[str, Callable[[Any], Any]] = {
@@ -22,18 +28,24 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     **{f"${cls.__name__}": cls for cls in (tuple, set, frozenset, dict)},
     "$naive_datetime": datetime.fromisoformat,
 }
+_MODEL, _FIELDS = "$model", "$fields"
+_TAGS = {*_READERS, _MODEL, _FIELDS}
 
 
 def _tag(value: Any) -> Any:
     cls = type(value)
     if isinstance(value, dict):
-        if all(isinstance(key, str) and key not in _READERS for key in value):
+        if all(isinstance(key, str) and key not in _TAGS for key in value):
             return {key: _tag(item) for key, item in value.items()}
         return {"$dict": [[_tag(key), _tag(item)] for key, item in value.items()]}
     if isinstance(value, list):
         return [_tag(item) for item in value]
     if cls in (tuple, set, frozenset):
         return {f"${cls.__name__}": [_tag(item) for item in value]}
+    if models.is_model(cls):
+        named = models.origin_of(cls)
+        path = f"{named.__module__}:{named.__qualname__}"
+        return {_MODEL: [path, _dump(models.class_at(path), value)]}
     if isinstance(value, datetime) and value.utcoffset() is None:
         return {"$naive_datetime": value.isoformat()}
     base = next((base for base in cls.__mro__ if base in _TAGGED), None)
@@ -45,13 +57,55 @@ def _untag(raw: Any) -> Any:
         return [_untag(item) for item in raw]
     if type(raw) is not dict:
         return raw
-    plain = {key: _untag(item) for key, item in raw.items()}
+    match raw:
+        case {"$model": [str(path), stored]}:
+            return _load(models.class_at(path), stored)
+        case _:
+            plain = {key: _untag(item) for key, item in raw.items()}
     if len(plain) != 1 or (tag := next(iter(plain))) not in _READERS:
         return plain
     try:
         return _READERS[tag](plain[tag])
     except (TypeError, ValueError):
         raise TypeMismatch(f"isn't a valid {tag[1:]}") from None
+
+
+def _dump(cls: Any, model: Any) -> Any:
+    content = models.content_of(model)
+    with suppress(TypeMismatch, ValueError, TypeError):  # pydantic can't write or read it
+        if models.content_of(_load(cls, plain := models.to_json(model))) == content:
+            return plain
+    stored = JSON.encode({_FIELDS: _tag(models.fields_of(model))})
+    if models.content_of(_load(cls, stored)) != content:
+        raise TypeMismatch(f"this {cls.__name__} changes in a JSON round trip. Pass plain values instead.")
+    return stored
+
+
+def _load(cls: Any, raw: Any) -> Any:
+    match raw:
+        case {"$fields": dict(fields)}:
+            return models.from_fields(cls, _untag(fields))
+        case _:
+            return models.from_json(cls, raw)
+
+
+def open_model_shape(cls: Any) -> Shape:
+    """Return the shape of a pydantic model with extra fields or a root."""
+    origin = models.origin_of(cls)
+
+    def checked(value: Any) -> Any:
+        if not isinstance(value, origin):
+            raise wrong_kind(f"a {origin.__qualname__}", value)
+        return value
+
+    def encode(value: Any) -> Any:
+        is_subclass = models.origin_of(type(checked(value))) is not origin
+        return JSON.encode(_tag(value) if is_subclass else _dump(cls, value))
+
+    def decode(raw: Any) -> Any:
+        return checked(_untag(raw)) if type(raw) is dict and raw.keys() == {_MODEL} else _load(cls, raw)
+
+    return Shape("pydantic", encode, decode, lambda _outer: ["pydantic", origin.__name__])
 
 
 STANDARD = Shape("standard", lambda value: JSON.encode(_tag(value)), _untag, JSON.schema)

@@ -1,0 +1,99 @@
+"""Take any pydantic model apart, and put it together again. `standard_value.py` stores models with this."""
+
+# This module checks values of any type, so pyright's "Unknown" is expected here.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+
+from __future__ import annotations
+
+import enum
+import importlib
+import sys
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from rowlock.model.payload.containers import refuse_forbidden
+from rowlock.model.payload.shape import TypeMismatch
+
+
+def is_model(cls: Any) -> bool:
+    """Return whether this is a model class of pydantic 2."""
+    return isinstance(cls, type) and hasattr(cls, "__pydantic_root_model__")
+
+
+def is_open_model(cls: Any) -> bool:
+    """Return whether this is a model class with extra fields or a root."""
+    return is_model(cls) and (cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow")
+
+
+def origin_of(cls: Any) -> Any:
+    """Return a model class without its type arguments."""
+    return cls.__pydantic_generic_metadata__["origin"] or cls
+
+
+def fields_of(model: Any) -> dict[str, Any]:
+    """Return a model's fields and extra fields. A None that was never set is left out, so that it stays unset."""
+    return {
+        name: value
+        for name, field in type(model).model_fields.items()
+        if (value := vars(model).get(name)) is not None or name in model.model_fields_set or field.is_required()
+    } | (model.model_extra or {})
+
+
+def content_of(value: Any) -> Any:
+    """Return what must be equal after a round trip. Raises `TypeMismatch` for a secret."""
+    refuse_forbidden(value)
+    if is_model(type(value)):
+        return origin_of(type(value)), content_of(fields_of(value))
+    if isinstance(value, dict):
+        return {key: content_of(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return isinstance(value, tuple), [content_of(item) for item in value]
+    return (type(value), value) if isinstance(value, enum.Enum) else value
+
+
+def to_json(model: Any) -> Any:
+    """Return pydantic's JSON for a model, without the nulls that were never set."""
+    options = {"mode": "json", "by_alias": True, "round_trip": True, "warnings": False}
+    # `exclude_unset` alone would leave out defaults, which can be others tomorrow.
+    return _without_unset_nulls(model.model_dump(**options), model.model_dump(**options, exclude_unset=True))
+
+
+def _without_unset_nulls(whole: Any, given: Any) -> Any:
+    if isinstance(whole, dict):
+        kept = (key for key in whole if key in given or whole[key] is not None)
+        return {key: _without_unset_nulls(whole[key], given.get(key, whole[key])) for key in kept}
+    return list(map(_without_unset_nulls, whole, given)) if isinstance(whole, list) else whole
+
+
+def from_json(cls: Any, raw: Any) -> Any:
+    """Return the validated model. Raises `TypeMismatch`, which names no value."""
+    try:
+        return cls.model_validate_json(msgspec.json.encode(raw))
+    except sys.modules["pydantic"].ValidationError as error:
+        first = error.errors()[0]
+        path = "".join(f".{name}" for name in first["loc"][:1] if name in cls.model_fields)
+        raise TypeMismatch(f"isn't valid ({first['type']})").under(path) from None
+    except Exception as error:  # noqa: BLE001 - a validator of the user's may raise anything
+        raise TypeMismatch(f"a validator of {cls.__name__} raised {type(error).__qualname__}") from None
+
+
+def from_fields(cls: Any, fields: Any) -> Any:
+    """Return a model with these values, without validation. Raises `TypeMismatch` if a required one is missing."""
+    for name, field in cls.model_fields.items():
+        if field.is_required() and name not in fields:
+            raise TypeMismatch("is missing").under(f".{name}")
+    # A class's own `model_construct` may convert the values.
+    return sys.modules["pydantic"].BaseModel.model_construct.__func__(cls, **fields)
+
+
+def class_at(path: str) -> Any:
+    """Return the model class at "module:name". A stored value must not load a package that the program doesn't use."""
+    module, _, name = path.partition(":")
+    is_used = module in sys.modules or (module.partition(".")[0] in sys.modules and "__main__" not in module)
+    with suppress(ImportError, AttributeError):
+        if is_used and is_model(found := attrgetter(name)(importlib.import_module(module))):
+            return found
+    raise TypeMismatch(f"the model class {path} isn't imported, or isn't at the top level of its module")

@@ -1,0 +1,117 @@
+"""Pydantic models in results, signals and published values. tests/user/test_agents.py has the replies of real SDKs."""
+
+# contract: U3
+
+import enum
+import json
+import sys
+from datetime import UTC, datetime
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+
+from rowlock.errors import CorruptPayload, DeclarationError, EncodeError
+from rowlock.features.steps.codecs import result_codec
+from rowlock.model.payload.codec import wire_type
+
+UNTYPED = result_codec(lambda: None)
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+class Event(pydantic.BaseModel, extra="allow"):
+    kind: str = pydantic.Field(alias="type")
+    note: str | None = None
+
+
+class Click(Event):
+    color: Color = Color.RED
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
+class Events(pydantic.RootModel[list[Event]]): ...
+
+
+class Envelope(pydantic.BaseModel):
+    event: Event
+
+
+class Doubled(pydantic.BaseModel, extra="allow"):
+    number: Annotated[int, pydantic.AfterValidator(lambda number: 2 * number)]
+
+
+def codec(tp: Any) -> Any:
+    return wire_type(tp, where="test", open_models=True)
+
+
+@pytest.mark.parametrize(
+    ("tp", "value"),
+    [
+        (Event, Event(type="a", more={"$model": 1})),
+        (Event, Event(type="a", at=datetime(2030, 1, 1, tzinfo=UTC), pair=(1, 2))),
+        (Event, Event(type="a", **{"$fields": {"kind": "b"}})),
+        (Event, Event.model_construct(kind=None)),
+        (Event, Click(type="a")),
+        (Click, Click(type="a")),
+        (Events, Events([Event(type="a"), Click(type="b")])),
+        (Envelope, Envelope(event=Event(type="a", more=1))),
+        (Doubled, Doubled(number=2)),
+        (list[Event | Events] | None, [Event(type="a"), Events([])]),
+    ],
+)
+def test_a_model_comes_back_as_it_was(tp: Any, value: Any) -> None:
+    for each in (codec(tp), UNTYPED):
+        found = each.decode(each.encode(value))
+        assert (found, repr(found)) == (value, repr(value))
+
+
+def test_a_declared_model_is_plain_json_with_its_defaults() -> None:
+    click = Click(type="a", more=None)
+    assert json.loads(codec(Click).encode(click)) == {"type": "a", "color": "red", "id": str(click.id), "more": None}
+    assert codec(counts := pydantic.RootModel[dict[str, int]]).encode(counts({"a": 1})) == '{"a":1}'
+    assert codec(Events).decode('[{"type": "a", "more": 1}]') == Events([Event(type="a", more=1)])
+
+
+def test_arguments_keep_their_rules() -> None:
+    _cached = codec(Event)
+    with pytest.raises(DeclarationError):
+        wire_type(Event, where="a row")
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        {"type": "a"},
+        Event(type="a", token=pydantic.SecretStr("hidden")),
+        Event(type="a", more=object()),
+        Event(type="a", color=Color.RED),  # it would come back as a str
+        pydantic.create_model("Local", __base__=Event)(type="a"),
+    ],
+)
+def test_what_would_change_or_leak_is_refused(value: Any) -> None:
+    with pytest.raises(EncodeError) as raised:
+        codec(Event).encode(value)
+    assert "hidden" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        {"type": ["hidden"]},
+        {"$fields": {"note": "hidden"}},
+        {"$model": ["this:s", {}]},
+        {"$model": ["pytest.__main__:s", {}]},
+        {"$model": ["os:system", "hidden"]},
+        {"$model": [f"{__name__}:Events", []]},
+        {"$model": [":", {}]},
+    ],
+)
+def test_a_stored_value_that_doesnt_fit_is_reported_and_imports_nothing(stored: Any) -> None:
+    with pytest.raises(CorruptPayload) as raised:
+        codec(Event).decode(json.dumps(stored))
+    assert "hidden" not in str(raised.value)
+    assert not {"this", "pytest.__main__"} & sys.modules.keys()
