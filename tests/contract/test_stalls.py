@@ -434,6 +434,30 @@ async def test_a_handler_that_waits_for_a_silent_server_gets_its_slot_back(  # c
         assert (await live.ended(job)).error_category == "timed_out"
 
 
+@SERVERS
+@pytest.mark.parametrize("kind", ["step", "async step"])
+async def test_a_steps_save_is_repeated_without_its_function(  # contract: K2
+    app_factory: Callable[..., App], database: Database, proxy: Proxy, kind: str
+) -> None:
+    live, calls = Live(app_factory, database, url=proxy.url), list[int]()
+
+    def charge() -> str:
+        calls.append(1)
+        return MARK
+
+    def sync(ctx: Context) -> None:
+        ctx.step("charge", charge)
+
+    async def awaited(ctx: Context) -> None:
+        await ctx.astep("charge", charge)
+
+    job = live.jobs.job(name="work", max_attempts=1, timeout=600)(awaited if "async" in kind else sync).enqueue()
+    proxy.after(MARK.encode(), commit=database.dialect != "postgresql")
+    async with live.worker():
+        assert (await live.ended(job)).state == "succeeded"
+    assert (calls, proxy.disarm()) == ([1], False)
+
+
 @pytest.mark.databases("postgresql", reason="K4: only it has LISTEN")
 async def test_the_listener_outlives_a_silent_connection(  # contract: K2
     app_factory: Callable[..., App], database: Database, proxy: Proxy, monkeypatch: pytest.MonkeyPatch

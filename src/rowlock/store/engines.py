@@ -284,8 +284,8 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
         record.info[MADE_AT] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
-        if not engine.dialect.is_async:
-            sockets.checked_out[record] = sockets.user.get(), record.driver_connection
+        if db.dialect.has_server and not engine.dialect.is_async:
+            sockets.check_out(record, record.driver_connection)
         if record.info[MADE_AT] < db.trusted_from:
             raise DisconnectionError("the connection predates a connection failure")
         used = record.info.get(USED_AT)

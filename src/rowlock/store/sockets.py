@@ -1,18 +1,28 @@
-"""The socket of a driver's connection."""
+"""The socket of a driver's connection. Shutting it down is the only way to end a thread's wait for a silent server."""
 
 from __future__ import annotations
 
 import os
 import socket
+import threading
+import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from math import inf
 from typing import Any
+
+from rowlock.store.process_lock import ProcessLock
 
 user: ContextVar[object] = ContextVar("rowlock_socket_user", default=None)
 """The attempt or the call that this thread is working for."""
-checked_out: dict[object, tuple[object, Any]] = {}
-"""The user and the driver's connection of each entry of Rowlock's sync pools that is in use."""
+_deadline: ContextVar[list[float] | None] = ContextVar("rowlock_socket_deadline", default=None)
+"""The monotonic end of the current `within` block. It is in a list, so that leaving the block can lift it."""
+checked_out: dict[object, tuple[object, list[float] | None, Any]] = {}
+"""The user, the deadline and the driver's connection of each entry of Rowlock's sync pools that is in use."""
+WATCH_S = 0.1
+_watchdog: threading.Thread | None = None
+_lock = ProcessLock()
 
 
 def remember(raw: Any) -> None:
@@ -49,7 +59,44 @@ def shut(raw: Any) -> None:
 
 
 def shut_all(of_user: object) -> None:
-    """Shut down the sockets that `user` has checked out. Nothing else ends a thread's wait for a silent server."""
-    for each, raw in checked_out.copy().values():
+    """Shut down the sockets that `user` has checked out."""
+    for each, _, raw in checked_out.copy().values():
         if each is of_user:
             shut(raw)
+
+
+@contextmanager
+def within(seconds: float) -> Generator[None]:
+    """Shut down the sockets that this thread checks out in the block, if the block takes longer than `seconds`."""
+    token = _deadline.set(deadline := [time.monotonic() + seconds])
+    try:
+        yield
+    finally:
+        deadline[0] = inf
+        _deadline.reset(token)
+
+
+def check_out(entry: object, raw: Any) -> None:
+    """Record that this thread uses the driver's connection of a pool's entry."""
+    global _watchdog  # noqa: PLW0603
+    checked_out[entry] = user.get(), _deadline.get(), raw
+    if _deadline.get() is not None:
+        with _lock, suppress(RuntimeError):  # without a new thread, the attempt's timeout still ends the wait
+            if _watchdog is None or not _watchdog.is_alive():  # a fork doesn't inherit threads
+                _watchdog = threading.Thread(target=_watch, name="rowlock-watchdog", daemon=True)
+                _watchdog.start()
+
+
+def _watch() -> None:
+    """Enforce the deadlines until none is left. A timer for each would cost as much as a statement."""
+    global _watchdog  # noqa: PLW0603
+    while True:
+        time.sleep(WATCH_S)
+        with _lock:
+            watched = [(at, raw) for _, at, raw in checked_out.copy().values() if at and at[0] < inf]
+            if not watched:
+                _watchdog = None
+                return
+        for at, raw in watched:
+            if at[0] < time.monotonic():
+                shut(raw)

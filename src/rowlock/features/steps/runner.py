@@ -45,12 +45,14 @@ from rowlock.model.settlement import is_outcome, is_retried
 from rowlock.model.steps import NAME_BYTES, ChildrenWait, Published, SignalWait, Sleep, Wait
 from rowlock.model.validation import check_text, shown, with_stop
 from rowlock.store import operation as operate
+from rowlock.store import sockets
 from rowlock.store.interrupts import cancellable
 from rowlock.store.operation import Operation
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.attempts.stray_tasks import lineage, task_numbers
-from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
+from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S, query_timeouts
+from rowlock.worker.timeouts import bounded
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Exception)
@@ -451,17 +453,20 @@ class StepRunner:
         return task.result()
 
     def _retrying(self, work: Callable[[], T]) -> T:
+        timeouts = query_timeouts()
         while True:
             try:
-                return work()
+                with sockets.within(next(timeouts)):
+                    return work()
             except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
                 self._before_retry(error)
             time.sleep(RETRY_S)
 
     async def _aretrying(self, work: Callable[[], Awaitable[T]]) -> T:
+        timeouts = query_timeouts()
         while True:
             try:
-                return await work()
+                return await bounded(self._db, work(), next(timeouts))
             except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
                 self._before_retry(error)
             await asyncio.sleep(RETRY_S)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -30,6 +30,14 @@ MAX_TRANSIENT_ERRORS = 3
 FIRST_TIMEOUT_S = 10.0
 """The initial query timeout. Without one, an unresponsive server would block a service forever."""
 MAX_TIMEOUT_S = 60.0
+
+
+def query_timeouts() -> Iterator[float]:
+    """Yield the timeout for each try of a handler's query. It doubles, in case the server is only slow."""
+    seconds = FIRST_TIMEOUT_S
+    while True:
+        yield seconds
+        seconds = 2 * seconds
 
 
 class Pauses:
