@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from rowlock.app import App
 from rowlock.connections import Async, Sync
 from rowlock.errors import DeclarationError
-from rowlock.model.enqueue_options import TASK_HEADER
+from rowlock.model.enqueue_options import NOTES_QUEUE, TASK_HEADER
 from rowlock.model.job import Call, Job
 from rowlock.model.job_options import DeclareOptions, job_name
-from rowlock.model.outcomes import Retried
+from rowlock.model.outcomes import Discarded, Lost, Retried
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.problems import Problem
 from rowlock.model.settings.settings import Settings
@@ -29,9 +29,12 @@ from rowlock.worker.handler_processes.messages import Ended as PortableError
 from rowlock.worker.host import Host, HostedAttempt
 
 __all__ = [
+    "NOTES_QUEUE",
     "TASK_HEADER",
+    "Discarded",
     "Host",
     "HostedAttempt",
+    "Lost",
     "NotReceivedError",
     "PortableError",
     "Retried",
@@ -112,7 +115,7 @@ def set_defaults(app: App, *, timeout_max_ms: int | None = None, payload_max: in
     Args:
         app: The application.
         timeout_max_ms: The default of `job.timeout_max_ms`, from an hour to a day. None changes nothing.
-        payload_max: The default of `job.payload_max`, in bytes, up to 16 MiB. None changes nothing.
+        payload_max: The default of `job.payload_max`, in bytes, up to 24 MiB. None changes nothing.
 
     Raises:
         SettingsError: A value has a wrong type or is out of bounds.

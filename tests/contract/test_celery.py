@@ -20,12 +20,13 @@ from celery.app import trace
 from celery.backends.database.models import ResultModelBase
 from celery.beat import Scheduler
 from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
+from celery.worker import state
 from kombu import Exchange, Queue, serialization
 from kombu.common import Broadcast
 from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
-from rowlock import App, Context, adapters, current_context
+from rowlock import App, Context, State, adapters, current_context
 from rowlock.celery import attach, checks
 from rowlock.errors import (
     ArgumentError,
@@ -302,6 +303,17 @@ def test_an_expired_task_is_revoked(shop: Shop, receive):
     with shop.worker(), pytest.raises(TaskRevokedError, match="expired"):
         get(task.apply_async((1,), countdown=3_600, expires=0.01))
     assert [each["expired"] for each in revoked] == [True]
+    assert [(job.state, job.error_category, job.attempt) for job in shop.jobs()] == [("cancelled", "expired", 0)]
+
+
+@on_sqlite
+def test_a_task_that_celerys_worker_discards_is_cancelled(shop: Shop):
+    # contract: Y9
+    result = shop.task()(get).delay(1)
+    state.revoked.add(result.id)  # as from --statedb
+    with shop.worker():
+        shop.idle()
+    assert [(job.state, job.error_category) for job in shop.jobs()] == [("cancelled", "cancelled")]
 
 
 @on_sqlite
@@ -314,7 +326,7 @@ def test_reject(shop: Shop):
     with shop.worker():
         picky.delay()
         shop.idle()
-    assert [job.state for job in shop.jobs()] == ["succeeded", "dead"]
+    assert [job.error_category for job in shop.jobs()] == ["retried", "rejected"]
 
 
 def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, receive):
@@ -336,6 +348,12 @@ def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, re
     with shop.worker():
         shop.idle()
     assert (sorted(ran), kept.state, tail.state, len(revoked)) == (["head", "kept"], "SUCCESS", "REVOKED", 3)
+    assert [len(shop.jobs(job="note", state=each)) for each in ("succeeded", "cancelled")] == [2, 3]
+    assert not shop.app.jobs.counts(states=[State.PENDING])
+    assert [each.name for each in shop.app.queues.list()] == ["celery"]
+    with shop.worker():  # it ends the revocations when they are due, whatever its queues are
+        shop.app.jobs.run_now(queue=adapters.NOTES_QUEUE)
+        wait_until(lambda: len(shop.jobs(queue=adapters.NOTES_QUEUE, state="succeeded")) == 2)
 
 
 def test_inspect_and_purge(shop: Shop, monkeypatch):
@@ -572,6 +590,7 @@ def test_a_task_that_exits_counts_as_a_crash(shop: Shop, error):
         result = leave.delay()
         shop.idle()
     assert (result.state, type(result.result), starts) == ("FAILURE", WorkerLostError, [1])
+    assert [job.error_category for job in shop.jobs()] == ["attempts_exhausted"]
 
 
 @on_sqlite
@@ -628,6 +647,7 @@ def test_a_crash_after_a_stored_retry_isnt_a_failure(shop: Shop, engine):
             conn.exec_driver_sql("UPDATE rowlock_job SET state = 'pending' WHERE state = 'succeeded'")
         kit.drain()
         assert (result.state, [job.state for job in shop.jobs()]) == ("RETRY", ["succeeded", "pending"])
+        assert not shop.jobs(state="succeeded")
 
 
 @on_sqlite

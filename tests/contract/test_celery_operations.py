@@ -10,10 +10,14 @@ from celery import chord
 from celery.backends.database.models import ResultModelBase
 
 from rowlock import SafeError, current_context
+from rowlock.cli import jobs as jobs_command
 from rowlock.errors import EncodeError
+from rowlock.store import history
+from rowlock.store.admin import counts
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
 from support.visitor import EVE, Visitor, by_name
+from support.waiting import wait_until
 
 # ruff: noqa: F811
 on_sqlite = pytest.mark.databases("sqlite", reason="Y9: this has no SQL of its own")
@@ -54,13 +58,51 @@ def test_tasks_that_wait_for_a_retry_are_retrying(shop: Shop, kit):
     assert (problem.summary, problem.needs_attention) == ("10 jobs are retrying: charge (ConnectionError)", True)
     assert (status.databases[0].retrying, status.databases[0].scheduled) == (10, 1)
     assert (len(shop.jobs(state="retrying")), len(shop.jobs(state="scheduled"))) == (10, 1)
-    assert (len(shop.jobs(search="ConnectionError")), outcomes) == (20, ["failed"] * 10)
+    assert (len(shop.jobs(search="ConnectionError")), outcomes) == (20, ["retried"] * 10)
     [attempt] = shop.app.jobs.attempts(shop.jobs()[0].id)
-    assert (attempt.outcome, attempt.error_class) == ("failed", "ConnectionError")
+    assert (attempt.outcome, attempt.error_class) == ("retried", "ConnectionError")
     kit.advance("61m")
     kit.drain()
-    assert [job.error_class for job in shop.jobs(state="succeeded")] == ["ConnectionError"] * 10 + [None] * 10
+    assert [job.error_class for job in shop.jobs(state="succeeded")] == [None] * 10
+    assert [job.error_class for job in shop.jobs(state="retried")] == ["ConnectionError"] * 10
     assert not shop.app.jobs.failures(retrying=True)
+
+
+@pytest.mark.core
+def test_only_a_try_that_returned_counts_as_succeeded(shop: Shop, kit, ada, monkeypatch):
+    # contract: Y9
+    @shop.task(bind=True)
+    def charge(self):
+        if self.request.retries < 3:
+            raise self.retry(exc=ConnectionError() if self.request.retries else None, countdown=0)
+
+    charge.delay()
+    kit.drain()
+    assert [(each.state, each.count) for each in shop.app.jobs.counts()] == [("retried", 3), ("succeeded", 1)]
+    assert [len(shop.jobs(state=each)) for each in ("retried", "succeeded")] == [3, 1]
+    for address in ("/jobs", "/jobs?queue=celery", "/jobs?search=charge", "/jobs?job=charge&state=succeeded"):
+        assert "Succeeded 1 Retried 3" in ada.text(address)
+    assert [jobs_command._row(job)[1] for job in shop.jobs()] == ["retried"] * 3 + ["succeeded"]
+    monkeypatch.setattr(counts, "EXACT", 1)
+    estimates = {each.state: each.count for each in shop.app.jobs.counts() if each.estimated}
+    assert estimates["retried"] > estimates["succeeded"]
+
+
+@on_sqlite
+def test_only_a_retry_with_a_cause_is_a_failure_in_the_charts(shop: Shop):
+    # contract: Y9
+    @shop.task(bind=True)
+    def charge(self):
+        if self.request.retries < 3:
+            raise self.retry(exc=ConnectionError() if self.request.retries else None, countdown=0)
+
+    charge.delay()
+    with shop.worker():
+        wait_until(lambda: shop.jobs(state="succeeded"))
+    settled = shop.app.metrics()["rowlock_settled"]
+    assert [settled.value(outcome=each) for each in ("retried", "succeeded", "failed")] == [3, 1, 0]
+    [total] = shop.app.databases["default"].run(history.totals, history.Period(5, history.MINUTE))
+    assert (total.succeeded, total.failed) == (1, 2)
 
 
 @pytest.mark.core
@@ -189,5 +231,5 @@ def test_a_message_can_have_megabytes(shop: Shop, kit):
     send_mail.delay("x" * 3_000_000)
     kit.drain()
     assert sizes == [3_000_000]
-    with pytest.raises(EncodeError, match="payload_max of 16,777,216"):
-        send_mail.delay("x" * 17_000_000)
+    with pytest.raises(EncodeError, match="payload_max of 25,165,824"):
+        send_mail.delay("x" * 26_000_000)

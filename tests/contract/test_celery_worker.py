@@ -194,7 +194,9 @@ def test_a_task_that_dies_after_its_retry_is_stored_isnt_dead(shop: Shop, monkey
             sys.exit()
 
     if outage:
-        monkeypatch.setattr("rowlock.celery.runner.Runner._was_retried", Mock(side_effect=DatabaseUnavailable("gone")))
+        monkeypatch.setattr(
+            "rowlock.celery.runner.Runner._ended_before_crash", Mock(side_effect=DatabaseUnavailable("gone"))
+        )
     unlucky.delay()
     with shop.worker():
         shop.idle()

@@ -454,8 +454,8 @@ MUTANTS: list[Mutant] = [
             (
                 "a crash after a task's success fails it",
                 "runner.py",
-                '"lost" and (self._has_succeeded(request)',
-                '"lost" and (False',
+                "if self._has_succeeded(request):",
+                "if False:",
             ),
             ("a crash ends a chord's check", "task_jobs.py", " or task.name in REPEATABLE", ""),
             ("a worker unpickles a stored body", "message.py", " - {PICKLE}", ""),

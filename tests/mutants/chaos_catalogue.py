@@ -288,7 +288,7 @@ BUGS += [
             "                    sleep(OUTAGE_S)\n",
             "                    return\n",
         ),
-        ("a task whose child is killed succeeds", "runner.py", "return Dead(ended.reason)", "return None"),
+        ("a task whose child is killed succeeds", "runner.py", "Lost(ended.reason, timed_out=ended.timed_out)", "None"),
         (
             "one success in twenty is reported as a lost process",
             "runner.py",

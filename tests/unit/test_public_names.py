@@ -45,7 +45,7 @@ PUBLIC = {
     "rowlock.adapters": """
         Host HostedAttempt NotReceivedError PortableError declare_task hosting joined_connection run_worker set_defaults
         undeclare with_new_key
-        Retried TASK_HEADER add_problems unfinished_jobs
+        Discarded Lost NOTES_QUEUE Retried TASK_HEADER add_problems unfinished_jobs
     """,
     "App": """
         status

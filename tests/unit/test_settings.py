@@ -113,7 +113,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
         ("job.retry_base_ms", 1, 300_000),
         ("job.retry_max_ms", 1_000, 86_400_000),
         ("runtime.shutdown_ms", 1, 86_400_000),
-        ("job.payload_max", 1, 16 * 1024 * 1024),
+        ("job.payload_max", 1, 24 * 1024 * 1024),
         ("job.unknown_ms", 0, 604_800_000),
         ("job.timeout_max_ms", 3_600_000, 86_400_000),
         ("job.sweep_ms", 100, 600_000),

@@ -9,7 +9,7 @@ from typing import TypedDict, Unpack
 from rowlock.errors import ArgumentError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job_filter import JobFilter, checked_values
-from rowlock.model.settlement import Phase, State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import MAX_ID, QUEUE_BYTES, check_int, check_span, check_text, parsed_id, shown
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.text_search import TextSearch
@@ -56,9 +56,9 @@ def checked_filter(**filter: Unpack[JobFilter]) -> Filter:
     payloads = filter.pop("search_payloads", True)
     values = checked_values(filter)
     state, search = values.pop("state", None), values.pop("search", None)
-    phase = Phase(state) if state in tuple(Phase) else None
+    phase = next((each for each in (*Phase, *Ending) if each == state), None)
     return Filter(
-        state=State.PENDING if phase else state and State(state),
+        state=State.SUCCEEDED if isinstance(phase, Ending) else State.PENDING if phase else state and State(state),
         phase=phase,
         search=search and TextSearch(tuple(dict.fromkeys(search.split())), payloads),
         values=values,

@@ -12,6 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.admin.filters import ActionOptions, checked_by, checked_queue
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
+from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import State
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import Count, Survey, survey
@@ -135,6 +136,7 @@ def queues_with(db: Database, app: AppView, found: Survey) -> list[QueueInfo]:
     jobs = {job.queue for job in app.declared_jobs.values() if job.database == db.declared_name and job._has_handler}
     consumed = {each.queue for each in consumed_tables(app)}
     served = jobs | set(app.declared_queues) | (set(app.settings.job.queues) - consumed)
+    served.discard(NOTES_QUEUE)
     of_queue: dict[str, tuple[Count, ...]] = {}
     for count in found.counts:
         of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)

@@ -90,7 +90,8 @@ class Adapter:
             raise DeclarationError(
                 f"{app!r} already has the Celery application {earlier.celery.main!r}. Use one App for each."
             )
-        adapters.set_defaults(app, timeout_max_ms=DAY_S * 1000, payload_max=16 * 1024 * 1024)
+        # A binary message of 16 MiB must fit, also in base64.
+        adapters.set_defaults(app, timeout_max_ms=DAY_S * 1000, payload_max=24 * 1024 * 1024)
         self.jobs = TaskJobs(self.celery, app, self._run)
         self.publisher = Publisher(self.jobs, is_django=self._app is None)
         self.revocations = Revocations(self.jobs, self.publisher)

@@ -10,6 +10,7 @@ from typing import Any
 from celery.app import control
 from kombu.utils.functional import maybe_list
 
+from rowlock.adapters import NOTES_QUEUE
 from rowlock.celery import transport
 from rowlock.celery.revocations import REMEMBER, Revocations
 from rowlock.celery.task_jobs import COMMAND
@@ -95,7 +96,8 @@ class Control(control.Control):
         for each in sorted(self._revocations().jobs.app.workers.list(), key=lambda each: each.started_at)[::-1]:
             if each.is_alive and each.command == COMMAND:
                 node = each.name if each.node in by_node else each.node
-                by_node[node] = replace(each, node=node)
+                queues = {name: slots for name, slots in each.queues.items() if name != NOTES_QUEUE}
+                by_node[node] = replace(each, node=node, queues=queues)
         return list(by_node.values())
 
     def _waiting(self, worker: WorkerInfo, phase: str) -> Iterator[dict[str, Any]]:

@@ -71,7 +71,7 @@ class Engine:
         self, app: App, revocations: Revocations, pipe: Pipe, node: str, queues: Collection[str], slots: int
     ) -> None:
         self.node = node
-        self.queues = queues
+        self.queues: Collection[str] = [*queues, adapters.NOTES_QUEUE]
         self.slots = slots
         self._app = app
         self._revocations = revocations

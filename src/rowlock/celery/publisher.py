@@ -176,10 +176,10 @@ class Publisher:
         except (EncodeError, RecursionError):
             return job.prepare(*self._marked(own, message.encoded()))
 
-    def send_again(self, own: TaskJob, stored: Stored, request: Any, *, requeued: bool = False) -> None:
-        """Enqueue the message of the current sender's job as a new job, with all of its task's options."""
+    def send_again(self, own: TaskJob, stored: Stored, request: Any, *, requeued: bool = False) -> adapters.Retried:
+        """Enqueue the current sender's message as a new job, with its task's options. Return the sender's outcome."""
         call = own.job.using(
-            key=self.key(str(request.id)),
+            key=(key := self.key(str(request.id))),
             delay=REQUEUE_S if requeued else None,
             headers={adapters.TASK_HEADER: str(request.id)},
             queue=request.delivery_info["routing_key"],
@@ -187,6 +187,7 @@ class Publisher:
             lock=own.lock(request.args, request.kwargs) if "lock" in own.options else None,
         ).prepare(stored.args, stored.kwargs, {**stored.message, "by_name": False, "redelivered": requeued})
         self._store(cast("Sender", _sender.get()), call)
+        return adapters.Retried(None, (call.job.name, key))
 
     def is_detached(self, wanted: object = False) -> bool:
         """Return whether an enqueue stays out of the caller's transaction. Django has none on an event loop."""

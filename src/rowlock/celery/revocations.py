@@ -14,7 +14,7 @@ from celery.backends.base import DisabledBackend
 from kombu.utils.functional import maybe_list
 
 from rowlock import Context, Job, JobRecord, Snooze, State
-from rowlock.adapters import joined_connection, unfinished_jobs
+from rowlock.adapters import NOTES_QUEUE, joined_connection, unfinished_jobs
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.task_jobs import TaskJobs
@@ -55,9 +55,9 @@ class Revocations:
         app, queue = self.jobs.app, self.jobs.celery.conf.task_default_queue
         with self._lock:
             if REMEMBER not in app.declared_jobs:
-                options = {"queue": queue, "max_attempts": 5, "dedupe_for": 0}
-                self.jobs.add(REMEMBER, remember_revoked, signature=remember_revoked, **options)
-                self.jobs.add(ANNOUNCE, announce, signature=announce_revoked, priority=0, **options)
+                options = {"max_attempts": 5, "dedupe_for": 0}
+                self.jobs.add(REMEMBER, remember_revoked, signature=remember_revoked, queue=NOTES_QUEUE, **options)
+                self.jobs.add(ANNOUNCE, announce, signature=announce_revoked, queue=queue, priority=0, **options)
         return app.declared_jobs[REMEMBER], app.declared_jobs[ANNOUNCE]
 
     def revoke(self, task_ids: Iterable[object], *, signal: str | int | None) -> None:

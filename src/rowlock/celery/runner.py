@@ -15,7 +15,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import WorkerLostError
 
 from rowlock import Context, Dead, Drop, Outcome, Snooze
-from rowlock.adapters import HostedAttempt, NotReceivedError, Retried
+from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried
 from rowlock.celery.engine import Delivery, Engine
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher, Unsent, key_from
@@ -65,32 +65,33 @@ class Runner:
             self._revocations.forget_announcement(ctx)
         try:
             with self._publisher.sending_as(ctx, str(request.id)):
-                return self._outcome(ctx, ended, own, stored, request)
+                with suppress(DatabaseUnavailable):  # the job then shows the loss of the process, and not the outage
+                    if ended.how == "lost" and (outcome := self._ended_before_crash(ctx, request)):
+                        return outcome
+                return self._outcome(ended, own, stored, request)
         except Unsent as unsent:
             raise HandlerKilled(str(unsent)) from None
 
-    def _outcome(self, ctx: Context, ended: Ended, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
-        with suppress(DatabaseUnavailable):  # the job then shows the loss of the process, and not the outage
-            if ended.how == "lost" and (self._has_succeeded(request) or self._was_retried(ctx, request)):
-                return Drop()
+    def _outcome(self, ended: Ended, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
         error = None if ended.error is None else ended.error.exception()
         match ended.how:
             case "succeeded":
                 return None
-            case "retried" if ended.retry and own.task.name != "celery.chord_unlock":  # its retries are polls
-                return Retried(error, *ended.retry)
-            case "retried" | "ignored":
+            case "retried":  # the next check of a chord is a poll, which mustn't count as retrying
+                return Retried(error, None if own.task.name == "celery.chord_unlock" else ended.retry)
+            case "ignored":
                 return Drop()
+            case "discarded":
+                return Discarded(expired=_has_expired(request))
             case "failed" if error is not None and not isinstance(error, Outcome):
                 error.add_note(f"{_NOTE}{request.id}")
                 raise error
             case "failed":  # an outcome would take effect
                 return Dead(f"the task raised {type(error).__name__}")
             case "requeued" if own.task.acks_late:
-                self._publisher.send_again(own, stored, request, requeued=True)
-                return Drop()
+                return self._publisher.send_again(own, stored, request, requeued=True)
             case "rejected" | "requeued" | "lost" if own.task.name not in REPEATABLE:
-                return Dead(ended.reason)
+                return Lost(ended.reason, timed_out=ended.timed_out) if ended.how == "lost" else Dead(ended.reason)
             case "rejected" | "requeued" | "lost" | "crashed":  # the next attempt starts it again, or reports it
                 raise HandlerKilled(ended.reason)
             case "unstarted":
@@ -101,15 +102,12 @@ class Runner:
     def _instead_of_start(self, ctx: Context, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
         """Return the job's outcome if the task must not start."""
         if stored.message.get("by_name") and (own.job.limit or "lock" in own.options):
-            self._publisher.send_again(own, stored, request)  # its sender didn't know the lock or the limit
-            return Drop()
+            return self._publisher.send_again(own, stored, request)  # its sender didn't know the lock or the limit
         if ctx.attempt > 1 and (outcome := self._after_lost_attempt(ctx, own, request)):
             return outcome
-        # A task that expires before its eta is due at its expiry, which may not have come by this machine's clock.
-        expired = request.expires is not None and request.expires <= max(filter(None, (datetime.now(UTC), request.eta)))
-        if expired or self._revocations.is_revoked(request):
+        if (expired := _has_expired(request)) or self._revocations.is_revoked(request):
             self._revocations.announce(request, expired=expired)
-            return Drop()
+            return Discarded(expired=expired)
         return None
 
     def _after_lost_attempt(self, ctx: Context, own: TaskJob, request: Any) -> Outcome | None:
@@ -118,24 +116,30 @@ class Runner:
         if any(attempt.outcome == "timed_out" for attempt in earlier):
             limit = own.job.timeout.total_seconds()
             request.on_timeout(soft=False, timeout=limit)
-            return Dead(f"the task ran for longer than job.timeout_max_ms, which is {limit:g} s")
+            return Lost(f"the task ran for longer than job.timeout_max_ms, which is {limit:g} s", timed_out=True)
         if ctx.attempt <= own.max_starts:
             return None
-        if self._has_succeeded(request) or self._was_retried(ctx, request):
-            return Drop()
-        error = WorkerLostError("the worker stopped or lost its lease while the task ran")
+        if outcome := self._ended_before_crash(ctx, request):
+            return outcome
+        # Only the claim is stored. A second write for the start would slow down every task.
+        error = WorkerLostError(
+            "the worker stopped or lost its lease while it held the task, which may never have started"
+        )
         if task.acks_late or getattr(task, "retry_on_worker_lost", False):  # `on_failure` might run the task again
             context = request._context  # noqa: SLF001
             task.backend.mark_as_failure(request.id, error, request=context, store_result=request.store_errors)
         else:
             request.on_failure(_info(error))
-        again = f"it has started {own.max_starts} times" if own.max_starts > 1 else "it doesn't have acks_late"
-        return Dead(f"{error}. The task won't start again by itself, because {again}.")
+        again = f"it was claimed {own.max_starts} times" if own.max_starts > 1 else "it doesn't have acks_late"
+        return Lost(f"{error}. The task won't start again by itself, because {again}.")
 
-    def _was_retried(self, ctx: Context, request: Any) -> bool:
-        """Return whether a crash came after the task's retry was stored. The search begins at the newest jobs."""
-        key = key_from(ctx, str(request.id), 1)
-        return bool(self._jobs.app.jobs.list(job=ctx.job, key=key, limit=1, timeout=SEARCH_S).items)
+    def _ended_before_crash(self, ctx: Context, request: Any) -> Outcome | None:
+        """Return the job's outcome if a crash came after the task's success, or after its retry was stored."""
+        if self._has_succeeded(request):
+            return Drop()
+        key = key_from(ctx, str(request.id), 1)  # the search begins at the newest jobs
+        is_retried = self._jobs.app.jobs.list(job=ctx.job, key=key, limit=1, timeout=SEARCH_S).items
+        return Retried(None, (ctx.job, key)) if is_retried else None
 
     def _has_succeeded(self, request: Any) -> bool:
         """Return whether a crash came after the task's success, and after all that Celery sends on its behalf."""
@@ -163,6 +167,11 @@ class Runner:
         if ended.how == "rejected":
             request.on_failure(result if isinstance(result, ExceptionInfo) else result[1], return_ok=True)
         return ended
+
+
+def _has_expired(request: Any) -> bool:
+    # A task that expires before its eta is due at its expiry, which may not have come by this machine's clock.
+    return request.expires is not None and request.expires <= max(filter(None, (datetime.now(UTC), request.eta)))
 
 
 def _is_new(line: logging.LogRecord) -> bool:

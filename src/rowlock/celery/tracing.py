@@ -15,9 +15,8 @@ from celery.exceptions import Ignore, Reject, Retry
 from rowlock.adapters import HostedAttempt, PortableError
 from rowlock.celery.publisher import Publisher, Sender, Unsent
 
-How = Literal[
-    "succeeded", "ignored", "retried", "failed", "rejected", "requeued", "lost", "crashed", "unstarted", "postponed"
-]
+NotStarted = Literal["unstarted", "postponed", "discarded"]
+How = Literal["succeeded", "ignored", "retried", "failed", "rejected", "requeued", "lost", "crashed", NotStarted]
 _raised: ContextVar[dict[str, BaseException | None] | None] = ContextVar("rowlock_celery_raised", default=None)
 
 
@@ -30,6 +29,7 @@ class Ended(NamedTuple):
     """The exception of a task that has failed, or the cause of its retry."""
     retry: tuple[str, str] | None = None
     """The name and the key of the retry's job."""
+    timed_out: bool = False
     is_announced: bool = False
     """Whether Celery's worker has announced that the task is revoked."""
 

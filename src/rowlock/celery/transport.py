@@ -14,6 +14,7 @@ from rowlock import State
 from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
+from rowlock.celery.revocations import ANNOUNCE
 from rowlock.celery.tracing import Ended
 from rowlock.errors import ArgumentError, EnqueueValueError, NotMigrated
 
@@ -96,7 +97,7 @@ class Channel(virtual.Channel):
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Finish the job of a task that the worker has discarded, for example because it has expired."""
         if step := self.connection.adapter.step:
-            step.discard(delivery_tag, Ended("ignored"))
+            step.discard(delivery_tag, Ended("discarded"))
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """End the job of a task that the worker can't start."""
@@ -109,7 +110,8 @@ class Channel(virtual.Channel):
             waiting = self._publisher.jobs.app.jobs.counts(states=[State.PENDING])
         except NotMigrated:  # a system check of Django can ask before `migrate` runs
             return 0
-        return sum(each.count for each in waiting if each.queue == queue)
+        announcements = self.connection.adapter.revocations.records(job=ANNOUNCE, state=State.PENDING, queue=queue)
+        return max(0, sum(each.count for each in waiting if each.queue == queue) - len(list(announcements)))
 
     def _purge(self, queue: str) -> int:
         """Cancel the queue's waiting tasks. Plain jobs in it stay."""

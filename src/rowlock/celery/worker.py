@@ -214,7 +214,8 @@ class EngineStep(bootsteps.StartStopStep):
             if soft:
                 on_timeout(soft, timeout)
                 return
-            with self._reporting(task, Ended("lost", f"the task exceeded its time limit of {timeout:g} s")):
+            reason = f"the task exceeded its time limit of {timeout:g} s"
+            with self._reporting(task, Ended("lost", reason, timed_out=True)):
                 for info in timed_out:
                     on_error(info)
                 on_timeout(soft, timeout)

@@ -248,7 +248,7 @@ def update(
 
 def _headline(why: Explanation) -> str:
     """Return a sentence that names the job's state once: "job 2 succeeded at …", or "job 3 is pending: it is due"."""
-    if why.sentence.startswith((f"it {why.state}", f"it was {why.state}")):
+    if why.sentence.startswith((f"it {why.state}", f"it was {why.state}", "it ended")):
         return f"job {why.id}{why.sentence.removeprefix('it')}"
     return f"job {why.id} is {why.state}: {why.sentence}"
 
@@ -297,10 +297,12 @@ def _count(count: Count) -> tuple[str, ...]:
 
 
 def _row(record: JobRecord) -> tuple[str, ...]:
+    from rowlock.store.admin.records import state_of
+
     frame = innermost_frame(record.error_location)
     return (
         str(record.id),
-        str(record.state),
+        str(state_of(record)),
         record.job,
         record.queue,
         f"{record.attempt}/{record.max_attempts}",

@@ -46,6 +46,8 @@ class Enqueued(msgspec.Struct, frozen=True, gc=False):
     state: State
 
 
+NOTES_QUEUE = "rowlock.notes"
+"""The queue of jobs that only store a fact while they wait, such as a revocation. No count includes them."""
 TASK_HEADER = "rowlock-task"
 """The header with the id of another library's task. Each try of such a task is a job whose key begins with that id."""
 

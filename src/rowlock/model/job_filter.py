@@ -11,18 +11,19 @@ from uuid import UUID
 from rowlock.errors import ArgumentError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.enqueue_options import key_text
-from rowlock.model.settlement import Phase, State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_int, check_span, shown
 
 SEARCH_LENGTH = 200
-_STATES = [each.value for each in (*State, *Phase)]
+_STATES = [each.value for each in (*State, Ending.RETRIED, *Phase)]
 
 
 class JobFilter(TypedDict, total=False):
     """Filters that choose jobs. Every given filter must match."""
 
     state: State | str | None
-    """A state, or one kind of pending jobs: "due", "retrying" or "scheduled"."""
+    """A state, or one kind of pending jobs: "due", "retrying" or "scheduled". The earlier tries of Celery's tasks
+    are stored as succeeded, but only "retried" matches them."""
     job: str | None
     queue: str | None
     priority: int | None

@@ -73,14 +73,22 @@ class Drop(Outcome):
 
 
 class Retried(Drop):
-    """End a job whose attempt failed, and whose retry is stored as another job. Both jobs then show the error.
+    """End a job whose work another job repeats. `error` is the cause, or None.
 
-    `error` is the cause, or None. `job` and `key` are the name and the key of the retry's job.
+    `retry` has the name and the key of that job, which then shows the error and counts as retrying.
     """
 
-    def __init__(self, error: BaseException | None, job: str, key: str) -> None:
+    def __init__(self, error: BaseException | None, retry: tuple[str, str] | None) -> None:
         super().__init__()
-        self.error, self.job, self.key = error, job, key
+        self.error, self.retry = error, retry
+
+
+class Discarded(Drop):
+    """Cancel a job whose task hasn't started, because it has `expired` or was revoked."""
+
+    def __init__(self, *, expired: bool) -> None:
+        super().__init__()
+        self.expired = expired
 
 
 class Retry(Outcome):
@@ -138,6 +146,14 @@ class Dead(Outcome):
             raise OutcomeError(f"Dead: reason must be a str, not {type(reason).__name__}.")
         self.reason = clean_summary(reason)
         super().__init__(self.reason)
+
+
+class Lost(Dead):
+    """Mark a job as dead whose task has crashed or `timed_out`. `reason` is as for `Dead`."""
+
+    def __init__(self, reason: str, *, timed_out: bool = False) -> None:
+        super().__init__(reason)
+        self.category = "timed_out" if timed_out else "attempts_exhausted"
 
 
 AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead

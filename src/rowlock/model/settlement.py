@@ -23,7 +23,19 @@ from rowlock.model.error_text import (
     location,
     safe_summary,
 )
-from rowlock.model.outcomes import Ack, AckWith, ContinueAsNew, Dead, Drop, Outcome, Retried, Retry, Snooze
+from rowlock.model.outcomes import (
+    Ack,
+    AckWith,
+    ContinueAsNew,
+    Dead,
+    Discarded,
+    Drop,
+    Lost,
+    Outcome,
+    Retried,
+    Retry,
+    Snooze,
+)
 
 
 class State(StrEnum):
@@ -46,6 +58,14 @@ class Phase(StrEnum):
     """It has used an attempt or is the retry of another job, and the next one isn't due yet."""
     SCHEDULED = "scheduled"
     """Its first attempt isn't due yet."""
+
+
+class Ending(StrEnum):
+    """The two kinds of jobs that are stored as succeeded. Filters, lists and counts tell them apart."""
+
+    SUCCEEDED = "succeeded"
+    RETRIED = "retried"
+    """Another job repeats its work, as for Celery's `retry`."""
 
 
 class ErrorCategory(StrEnum):
@@ -144,7 +164,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     outcome: str
     """The outcome's label for events and metrics.
 
-    One of succeeded, drop, retry, snooze, dead, failed, timed_out, blocked, cancelled and interrupted.
+    One of succeeded, drop, retry, retried, snooze, dead, failed, timed_out, blocked, cancelled, expired, interrupted.
     """
     delay_ms: int | None = None
     """The delay until the job is due again, counted from the database's current time."""
@@ -233,9 +253,8 @@ def decide(
         case Returned(None):
             return success(id, token)
         case Returned(retried) if type(retried) is Retried:  # a class pattern would ask a proxy for its `__class__`
-            cause, retry = retried.error, (retried.job, retried.key)
-            ended = {"state": State.SUCCEEDED, "outcome": "retry" if cause is None else "failed", "delay_ms": None}
-            return msgspec.structs.replace(failed(ErrorCategory.RETRIED, cause, cause), **ended, retry=retry)
+            settlement = failed(ErrorCategory.RETRIED, retried.error, retried.error)
+            return msgspec.structs.replace(settlement, state=State.SUCCEEDED, delay_ms=None, retry=retried.retry)
         case Returned(answer) | Raised(answer):
             settlement = _settlement_of(answer, id, token, last=last)
             if settlement is not None:
@@ -313,10 +332,14 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
             return Settlement(id, token, State.SUCCEEDED, "succeeded", attachment=value.attachment)
         case Ack():
             return success(id, token)
+        case Discarded(expired=expired):
+            category = ErrorCategory.EXPIRED if expired else ErrorCategory.CANCELLED
+            return Settlement(id, token, State.CANCELLED, category.value, refund=True, category=category)
         case Drop():
             return Settlement(id, token, State.SUCCEEDED, "drop")
         case Dead(reason=reason):
-            return Settlement(id, token, State.DEAD, "dead", category=ErrorCategory.REJECTED, summary=reason or None)
+            category = ErrorCategory(value.category) if isinstance(value, Lost) else ErrorCategory.REJECTED
+            return Settlement(id, token, State.DEAD, "dead", category=category, summary=reason or None)
         case ContinueAsNew(attachment=attachment):
             return Settlement(id, token, State.PENDING, "snooze", delay_ms=0, refund=True, attachment=attachment)
         case Snooze(delay=delay):

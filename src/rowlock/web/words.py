@@ -11,14 +11,14 @@ from rowlock.model.durations import about
 from rowlock.model.enqueue_options import TASK_HEADER
 from rowlock.model.error_text import innermost_frame
 from rowlock.model.problems import Problem
-from rowlock.model.settlement import ErrorCategory, Phase, State
+from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
 from rowlock.model.validation import counted, shortened
 from rowlock.store.admin.explain import Explanation, Reason
-from rowlock.store.admin.records import JobRecord, phase_of
+from rowlock.store.admin.records import JobRecord
 
 SHOWN = 100_000
 """The maximum length of a payload or result that a page shows."""
-STATES = (*Phase, State.RUNNING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
+STATES = (*Phase, State.RUNNING, *Ending, State.DEAD, State.BLOCKED, State.CANCELLED)
 CATEGORIES: dict[str, str] = {
     ErrorCategory.FAILED: "failed",
     ErrorCategory.TIMED_OUT: "took too long",
@@ -35,6 +35,7 @@ CATEGORIES: dict[str, str] = {
 OUTCOMES = {
     "timed_out": "took too long",
     "retry": "asked to run again",
+    "retried": "asked to run again",
     "dead": "gave up",
     "interrupted": "was stopped by a shutdown",
     "lost": "its worker died",
@@ -124,12 +125,6 @@ def headers(record: JobRecord) -> dict[str, str]:
 def task_id(record: JobRecord) -> str | None:
     """Return the id of the Celery task that this job is a try of, if any."""
     return headers_of(record.headers).get(TASK_HEADER)
-
-
-def shown_state(record: JobRecord, now: datetime) -> str:
-    """Return the word for a job's state. A job that ended with a retry hasn't done its work."""
-    is_retried = record.state is State.SUCCEEDED and record.error_category == ErrorCategory.RETRIED
-    return ErrorCategory.RETRIED if is_retried else phase_of(record, now)
 
 
 def short_call(stored: bytes) -> str:

@@ -104,7 +104,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Jobs are blocked if no running program has known their name and signature for this long."""
     enqueue_wait_ms: Annotated[int, Meta(ge=1, le=60_000)] = 2_000
     """How long an enqueue waits for another uncommitted one with the same key."""
-    payload_max: Annotated[int, Meta(ge=1, le=16 * 1024 * 1024)] = 1024 * 1024
+    payload_max: Annotated[int, Meta(ge=1, le=24 * 1024 * 1024)] = 1024 * 1024
     """The largest payload in bytes."""
     sweep_ms: Annotated[int, Meta(ge=100, le=600_000)] = 60_000
     """How long one retention sweep may take."""

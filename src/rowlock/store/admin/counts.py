@@ -14,13 +14,15 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
 from itertools import pairwise
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnClause, Executable, column, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import State
-from rowlock.store.admin.by_state import WAS_TRIED, by_index
+from rowlock.model.enqueue_options import NOTES_QUEUE
+from rowlock.model.settlement import Ending, State
+from rowlock.store.admin.by_state import IS_RETRIED, WAS_TRIED, by_index
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.types import as_str
@@ -36,6 +38,8 @@ For a queue with half of all jobs, the estimate's error is 2 %, or 7 % if the qu
 """
 _FEW = 50
 _NEWEST = 1_000
+_Sample = Counter[tuple[str, State | Ending]]
+"""Numbers of jobs by queue and state."""
 _COLUMNS = ("kind", "state", "name", "category", "error", "records", "future", "retrying", "first", "last", "id")
 
 
@@ -43,11 +47,12 @@ _COLUMNS = ("kind", "state", "name", "category", "error", "records", "future", "
 class Count:
     """How many jobs of a queue are in a state. `future` of them aren't due yet: `retrying` plus `scheduled`.
 
-    More than 10,000 succeeded or cancelled jobs are `estimated`, to within a few percent.
+    More than 10,000 succeeded or cancelled jobs are `estimated`, to within a few percent. Counting the succeeded
+    jobs also gives the state "retried", for the earlier tries of Celery's tasks.
     """
 
     queue: str
-    state: State
+    state: State | Ending
     count: int
     future: int
     estimated: bool = False
@@ -105,14 +110,15 @@ def survey(conn: Connection, db: SqlContext, counted: Collection[State] = (), fa
         if kind == "pause":
             found.paused[name] = row.first
             continue
-        state = State(as_str(row.state))
         if kind == "count":
             oldest = row.first if jobs > row.future else None
-            found.counts.append(Count(name, state, jobs, int(row.future), oldest=oldest, retrying=int(row.retrying)))
+            waits = int(row.future), False, oldest, int(row.retrying)
+            found.counts.append(Count(name, _state(row.state), jobs, *waits))
         else:
-            cause = as_str(row.category), as_str(row.error)
-            found.failures.append(FailureGroup(name, state, *cause, jobs, row.first, row.last, int(row.id)))
-    found.counts.sort(key=lambda count: (count.queue, count.state))
+            cause, times = (as_str(row.category), as_str(row.error)), (row.first, row.last)
+            found.failures.append(FailureGroup(name, State(as_str(row.state)), *cause, jobs, *times, int(row.id)))
+    by_queue = attrgetter("queue", "state")
+    found.counts[:] = sorted((each for each in found.counts if each.queue != NOTES_QUEUE), key=by_queue)
     return found
 
 
@@ -127,9 +133,18 @@ def _count_sql(db: SqlContext, state: State) -> str:
         later = f"SUM(CASE WHEN run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"
         waits = f"{later}, SUM(CASE WHEN {_is_retrying(db)} THEN 1 ELSE 0 END), MIN(run_at)"
     return (
-        f"SELECT 'count', '{state}', queue, NULL, NULL, COUNT(*), {waits}, NULL, 0"
-        f" FROM {table_of(db, state)} GROUP BY queue"
+        f"SELECT 'count', {_shown(state)}, queue, NULL, NULL, COUNT(*), {waits}, NULL, 0"
+        f" FROM {table_of(db, state)} GROUP BY queue{', 2' if state is State.SUCCEEDED else ''}"
     )
+
+
+def _shown(state: State) -> str:
+    """Return the SQL for the state under which a job of this stored state is counted."""
+    return f"CASE WHEN {IS_RETRIED} THEN 'retried' ELSE '{state}' END" if state is State.SUCCEEDED else f"'{state}'"
+
+
+def _state(shown: Any) -> State | Ending:
+    return Ending.RETRIED if as_str(shown) == Ending.RETRIED else State(as_str(shown))
 
 
 def _failures_sql(db: SqlContext, state: State) -> str:
@@ -173,10 +188,10 @@ def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
     if found.total() < _FEW:  # the sample is too small; use the newest jobs' queue distribution
         found = _of_newest(conn, db, state)
     each = total / max(found.total(), 1)
-    return [Count(queue, state, round(count * each), 0, estimated=True) for queue, count in found.items()]
+    return [Count(queue, shown, round(count * each), 0, estimated=True) for (queue, shown), count in found.items()]
 
 
-def _sample(conn: Connection, db: SqlContext, state: State) -> tuple[float, Counter[str]]:
+def _sample(conn: Connection, db: SqlContext, state: State) -> tuple[float, _Sample]:
     """Return the estimated number of jobs in a state, and the sampled jobs by queue.
 
     The sample is `RUNS` ranges of consecutive ids, spread evenly from the oldest to the newest job.
@@ -190,11 +205,8 @@ def _sample(conn: Connection, db: SqlContext, state: State) -> tuple[float, Coun
     part = size / RUNS
     starts = [low + int(part * (n + rng.random())) for n in range(RUNS)]
     runs = [range(start, min(start + RUN, end)) for start, end in pairwise([*starts, high + 1]) if start < end]
-    rows = conn.exec_driver_sql(
-        f"SELECT queue, COUNT(*) AS n FROM ({db.dialect.jobs_in_ranges('queue, state', runs)}) AS sampled"
-        f" WHERE {db.dialect.is_still(state)} GROUP BY queue"
-    )
-    found = Counter[str]({as_str(row.queue): int(row.n) for row in rows})
+    sampled = db.dialect.jobs_in_ranges("queue, state, error_category", runs)
+    found = _grouped(conn, state, f"({sampled}) AS sampled WHERE {db.dialect.is_still(state)}")
     return max(size * found.total() / sum(map(len, runs)), EXACT + 1), found
 
 
@@ -203,10 +215,14 @@ def _end(conn: Connection, db: SqlContext, state: State, order: str) -> list[int
     return list(conn.exec_driver_sql(statement).scalars())
 
 
-def _of_newest(conn: Connection, db: SqlContext, state: State) -> Counter[str]:
-    newest = f"SELECT queue FROM {table_of(db, state)} ORDER BY created_at DESC, id DESC LIMIT {_NEWEST}"
-    rows = conn.exec_driver_sql(f"SELECT queue, COUNT(*) AS n FROM ({newest}) AS newest GROUP BY queue")
-    return Counter({as_str(row.queue): int(row.n) for row in rows})
+def _of_newest(conn: Connection, db: SqlContext, state: State) -> _Sample:
+    newest = f"{table_of(db, state)} ORDER BY created_at DESC, id DESC LIMIT {_NEWEST}"
+    return _grouped(conn, state, f"(SELECT queue, error_category FROM {newest}) AS newest")
+
+
+def _grouped(conn: Connection, state: State, source: str) -> _Sample:
+    rows = conn.exec_driver_sql(f"SELECT queue, {_shown(state)}, COUNT(*) FROM {source} GROUP BY 1, 2")
+    return Counter({(as_str(queue), _state(shown)): int(jobs) for queue, shown, jobs in rows})
 
 
 def table_of(db: SqlContext, state: State) -> str:

@@ -15,10 +15,10 @@ from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.progress import Progress
-from rowlock.model.settlement import ErrorCategory, Phase, State
+from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
 from rowlock.model.validation import MAX_ID
 from rowlock.store import schema
-from rowlock.store.admin.by_state import WAS_TRIED, among, newest, oldest
+from rowlock.store.admin.by_state import IS_RETRIED, WAS_TRIED, among, newest, oldest
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.database import Database
 from rowlock.store.db import SqlContext, database_now
@@ -92,8 +92,8 @@ class Filter:
     """A checked filter on jobs. Every given part must match."""
 
     state: State | None = None
-    phase: Phase | None = None
-    """Matches only the pending jobs in this phase: due, retrying or scheduled."""
+    phase: Phase | Ending | None = None
+    """Matches only this kind of pending or succeeded jobs."""
     ids: tuple[int, ...] | None = None
     """The job ids to match, in ascending order. Only bulk changes use this field."""
     search: TextSearch | None = None
@@ -221,7 +221,9 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
     wanted = [each for name in filter.values for each in _conditions_of(conn, db, filter, name)]
     if filter.state is not None:  # inline the state, because a bound parameter rules out partial indexes
         wanted.append(column("state") == literal_column(f"'{filter.state.value}'"))
-    if filter.phase is not None:
+    if isinstance(filter.phase, Ending):
+        wanted.append(literal_column(IS_RETRIED if filter.phase is Ending.RETRIED else f"NOT {IS_RETRIED}"))
+    elif filter.phase is not None:
         wanted.append(in_phase(filter.phase, database_now(conn, db)))
     if filter.search is not None:
         wanted.append(filter.search.condition(db))
@@ -254,10 +256,16 @@ def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
     return (run_at > now) & literal_column(WAS_TRIED if phase is Phase.RETRYING else f"NOT {WAS_TRIED}")
 
 
-def phase_of(record: JobRecord, now: datetime) -> State | Phase:
-    """Return the phase of a pending job, or the state of any other."""
+def state_of(record: JobRecord) -> State | Ending:
+    """Return the state that lists show. A job that ended with a retry hasn't done its work."""
+    is_retried = record.state is State.SUCCEEDED and record.error_category == ErrorCategory.RETRIED
+    return Ending.RETRIED if is_retried else record.state
+
+
+def phase_of(record: JobRecord, now: datetime) -> State | Phase | Ending:
+    """Return the phase of a pending job, or the shown state of any other."""
     if record.state is not State.PENDING:
-        return record.state
+        return state_of(record)
     if record.run_at <= now:
         return Phase.DUE
     was_tried = record.attempt > 0 or record.error_category == ErrorCategory.RETRIED

@@ -9,13 +9,13 @@ from dataclasses import replace
 from time import monotonic
 from typing import NamedTuple
 
-from sqlalchemy import Text, and_, case, column, func, select, true
+from sqlalchemy import Text, and_, case, column, func, literal_column, select, true
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import Phase, State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import MAX_ID
 from rowlock.store import schema
-from rowlock.store.admin.by_state import newest
+from rowlock.store.admin.by_state import DEAD_LETTER_STATES, IS_RETRIED, newest
 from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import (
     Filter,
@@ -90,7 +90,7 @@ def _is_indexed(db: SqlContext, filter: Filter) -> bool:
     """Return whether an index narrows this filter enough to list its jobs without a time limit."""
     if filter.search is not None:
         return False
-    if filter.job_set(db) is not None or filter == Filter(filter.state):
+    if filter.job_set(db) is not None or filter in (Filter(filter.state), Filter(filter.state, Ending.SUCCEEDED)):
         return True
     indexed = {"job", "queue", "waiting"}
     if filter.state is not State.PENDING or filter.phase is Phase.RETRYING:  # other pending jobs can be millions
@@ -114,6 +114,7 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
     deadline, now = monotonic() + timeout_s, database_now(conn, db)
     state, filter = column("state", Text), with_features(conn, db, filter)
     phases = [((state == State.PENDING.value) & in_phase(each, now), each.value) for each in Phase]
+    phases.append(((state == State.SUCCEEDED.value) & literal_column(IS_RETRIED), Ending.RETRIED.value))
     matches = and_(true(), *conditions(conn, db, replace(filter.without("batch"), state=None, phase=None)))
     jobs = select(case((matches, case(*phases, else_=state))).label("matched"))
     sources = _sources(db, filter.job_set(db))
@@ -137,11 +138,11 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
 
 def _sources(db: SqlContext, job_set: JobSet | None) -> dict[tuple[str, ...], str]:
     """Return the index ranges to sample, as SQL that follows FROM, keyed by the states and phases of their jobs."""
-    ended = [state for state in State if state not in {State.PENDING, State.RUNNING}]
+    ended = {state: (state,) for state in DEAD_LETTER_STATES} | {State.SUCCEEDED: tuple(Ending)}
     if job_set is not None:
-        return {(*Phase, State.RUNNING, *ended): job_set.source}
+        return {(*Phase, State.RUNNING, *ended, Ending.RETRIED): job_set.source}
     return {
         tuple(Phase): table_of(db, State.PENDING),
         (State.RUNNING,): table_of(db, State.RUNNING),
-        **{(state,): f"{table_of(db, state)} ORDER BY created_at DESC, id DESC" for state in ended},
+        **{names: f"{table_of(db, state)} ORDER BY created_at DESC, id DESC" for state, names in ended.items()},
     }

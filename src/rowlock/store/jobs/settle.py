@@ -103,7 +103,7 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
     """Write with one statement for each kind of outcome. Return the ids of the records that were still held."""
     kinds: dict[_Kind, list[dict[str, Any]]] = {}
     for settlement in settlements:
-        if settlement.state is State.SUCCEEDED and settlement.retry is None:  # the common case needs only id and token
+        if settlement.state is State.SUCCEEDED and not settlement.category:  # the common case needs only id and token
             is_plain = settlement.attachment is None and not settlement.drops_arguments
             kind = _SUCCEEDED if is_plain else _kind(settlement)
             kinds.setdefault(kind, []).append({"id": settlement.id, "token": settlement.token})

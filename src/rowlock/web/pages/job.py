@@ -16,17 +16,17 @@ from rowlock.features.steps.inspection import of_job
 from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
-from rowlock.model.settlement import ErrorCategory, Phase, State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.steps import declared_signals, run_number
 from rowlock.store.admin import audit
 from rowlock.store.admin.explain import Reason
-from rowlock.store.admin.records import JobRecord
+from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
-from rowlock.web.words import explained, headers, readable, shown_state, task_id
+from rowlock.web.words import explained, headers, readable, task_id
 
 
 @dataclass(frozen=True)
@@ -85,10 +85,10 @@ def job(page: PageContext) -> Response:
         if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
             stored["Arguments of its successor"] = readable(newer)
     saved = page.db.run(of_job, id, values=bool(stored))
-    phase = shown_state(record, page.db.run(database_now))
+    phase = phase_of(record, page.db.run(database_now))
     # Replaying a job that this program can't run would only block it again.
     cannot_run = why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
-    actions = [] if phase == ErrorCategory.RETRIED else actions_for(record.state, is_due=phase is Phase.DUE)
+    actions = [] if phase is Ending.RETRIED else actions_for(record.state, is_due=phase is Phase.DUE)
     if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
         actions = [each for each in actions if each != "run_now"]  # the job would only wait again
     can_signal = page.access.act and record.state is not State.SUCCEEDED and bool(saved.steps or saved.unfinished)

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.paging import Cursor, time_shares
-from rowlock.model.settlement import Phase, State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.store.admin import records
 from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, JobRecord, Page
@@ -25,7 +25,7 @@ from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import PAGE, job_filter
 from rowlock.web.redaction import visible_record
-from rowlock.web.words import number, short_arguments, short_call, shown_state, task_id
+from rowlock.web.words import number, short_arguments, short_call, task_id
 
 SEARCH_S = 2.0
 """The time limit of a text search, and of "Keep searching". The tab counts get an additional 50% of it."""
@@ -60,7 +60,7 @@ def job_rows(page: PageContext, found: Sequence[tuple[str, JobRecord]]) -> list[
         return {
             each.id: JobRow(
                 visible_record(page.access, replace(each, key=None) if payloads and task_id(each) else each),
-                shown_state(each, now),
+                records.phase_of(each, now),
                 (short_call if task_id(each) else short_arguments)(payloads.get(each.id, b"")),
                 name,
             )
@@ -95,7 +95,7 @@ def jobs(page: PageContext) -> Response:
         counts=_tab_counts(page, wanted, pages, cursor, timeout_s / 2),
         filter={name: value for name, value in filter.items() if name != "search_payloads"},
         live=live,
-        actions=actions_for(wanted.state, is_due=wanted.phase is Phase.DUE),
+        actions=[] if wanted.phase is Ending.RETRIED else actions_for(wanted.state, is_due=wanted.phase is Phase.DUE),
         names=sorted({job.name for job in page.views.app.declared_jobs.values()}),
     )
 
@@ -144,9 +144,11 @@ def _matches(
 
 
 def _queue_counts(conn: Connection, db: Database, page: PageContext, queue: str | None) -> dict[str, _Tab]:
-    by_queue = tuple(State) if queue else (State.PENDING,)
+    by_queue = tuple(State) if queue else (State.PENDING, State.SUCCEEDED)
     found = [each for each in in_snapshot(counts)(conn, db, by_queue) if queue in {None, each.queue}]
     tabs: dict[str, _Tab] = {state: _Tab(*page.total(conn, db, state)) for state in State if state not in by_queue}
-    tabs |= {each.state: _Tab(each.count, each.estimated) for each in found if each.state is not State.PENDING}
+    for each in found:
+        if each.state is not State.PENDING:
+            tabs[each.state] = _Tab(tabs.get(each.state, _Tab(0)).jobs + each.count, each.estimated)
     tabs |= {phase: _Tab(sum(getattr(each, phase) for each in found)) for phase in Phase}
     return tabs

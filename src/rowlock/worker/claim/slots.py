@@ -285,7 +285,7 @@ class Slots:
             outcome, state = "cancelled", State.CANCELLED
         elif result is SettleResult.CLEANUP:
             outcome, state = "interrupted" if state is State.CANCELLED else outcome, State.PENDING
-        attempt.series.count_settled(outcome)
+        attempt.series.count_settled(outcome, has_error=settlement.error_class is not None)
         for hook in self.hooks.after_settlement:
             hook(attempt.record)
         if self.resources.emits_settled:

@@ -40,7 +40,7 @@ class HistoryWriter(Service):
 def _counters(series: Series) -> Counters:
     return Counters(
         succeeded=sum(series.settled[outcome] for outcome in SUCCEEDED),
-        failed=sum(series.settled[outcome] for outcome in FAILED),
+        failed=sum(series.settled[outcome] for outcome in FAILED) + series.retried_errors,
         runs=sum(series.seconds.counts),
         run_us=round(series.seconds.sum * 1e6),
         claims=series.claimed,

@@ -97,6 +97,8 @@ class Series:
         self.enqueued = self.duplicates = self.claimed = self.lost = self.rescued = 0
         self.settled: Counter[str] = Counter()
         """The number of settled attempts, by outcome."""
+        self.retried_errors = 0
+        """How many of the outcomes `retried` had an exception as their cause. The others may only poll."""
         self.blocked: Counter[str] = Counter()
         """The number of blocked jobs, by failure category."""
         self.latency = Histogram()
@@ -112,9 +114,10 @@ class Series:
         self.claimed += 1
         self.latency.observe(waited_s)
 
-    def count_settled(self, outcome: str) -> None:
+    def count_settled(self, outcome: str, *, has_error: bool = False) -> None:
         """Count a settled attempt."""
         self.settled[outcome] += 1
+        self.retried_errors += has_error and outcome == "retried"
 
     def count_blocked(self, category: str) -> None:
         """Count a blocked job."""
@@ -130,7 +133,7 @@ class Series:
 
     def add(self, other: Series) -> None:
         """Add the counts of another series."""
-        for name in ("enqueued", "duplicates", "claimed", "lost", "rescued"):
+        for name in ("enqueued", "duplicates", "claimed", "lost", "rescued", "retried_errors"):
             setattr(self, name, getattr(self, name) + getattr(other, name))
         self.settled.update(other.settled.copy())
         self.blocked.update(other.blocked.copy())
