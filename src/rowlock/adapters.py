@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager
+from datetime import timedelta
 from types import FunctionType
 from typing import Any, Unpack, cast
 
@@ -23,10 +24,11 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import read_parameters
 from rowlock.model.source_location import site_of_function
 from rowlock.store.admin.records import JobRecord, unfinished
+from rowlock.store.targets import given_engines
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.handler_processes.messages import Ended as PortableError
-from rowlock.worker.host import Host, HostedAttempt
+from rowlock.worker.host import Host, HostedAttempt, cover_time_limit, lease_left_s
 
 __all__ = [
     "NOTES_QUEUE",
@@ -39,9 +41,12 @@ __all__ = [
     "PortableError",
     "Retried",
     "add_problems",
+    "cover_time_limit",
     "declare_task",
     "hosting",
     "joined_connection",
+    "lease_left_s",
+    "prepare_process",
     "run_worker",
     "set_defaults",
     "undeclare",
@@ -58,12 +63,12 @@ def declare_task(
     command: str,
     signature: Callable[..., Any],
     source: Callable[..., Any] | None = None,
+    time_limit: float = 0,
     **options: Unpack[DeclareOptions],
 ) -> Job[Any, Any]:
     """Declare the job that runs a task of another library.
 
-    Unlike with `app.job`, the rules of `App(strict=True)` don't apply. Such tasks often have no time limit. So on
-    SQLite, too, the lease is `job.lease_ms` and is renewed.
+    Unlike with `app.job`, the rules of `App(strict=True)` don't apply.
 
     Args:
         app: The application.
@@ -72,6 +77,7 @@ def declare_task(
         command: The command of the `Host` that runs the job, such as "celery worker". `rowlock run` leaves it alone.
         signature: A function with the handler's parameters. It is never called.
         source: The user's function. Messages name its file and line, or else those of `signature`.
+        time_limit: The seconds that the lease covers on SQLite, in place of the timeout. The host enforces them.
         **options: `DeclareOptions` has them with units and bounds.
 
     Returns:
@@ -87,7 +93,7 @@ def declare_task(
     job = app._group._add_job(  # noqa: SLF001
         where, name, Parameters(parameters, where=where, names={}), options, {}, handler, site, can_be_typed=False
     )
-    job._command = command
+    job._command, job._time_limit = command, timedelta(seconds=min(time_limit, job.timeout.total_seconds()))
     return job
 
 
@@ -160,6 +166,24 @@ def run_worker(app: App, host: Host) -> None:
 
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(serve.hosted(app, host))
+
+
+def prepare_process(app: App, *, pool: int | None = None) -> None:
+    """Set up the sync connections of a process that belongs to a host, before it runs a task or a worker.
+
+    Those to a server are closed within a second of their use, because other processes may need them. Those to a URL
+    ignore later changes of the working directory and of libpq's environment variables.
+
+    Args:
+        app: The application.
+        pool: The default of `database.<name>.pool` in this process, at least 2.
+    """
+    for db in app.databases.values():
+        if db.dialect.has_server:
+            db.pool, db.max_idle_s = db.pool or pool, 1.0
+        if db.tenant is None and not given_engines(db.target):
+            db.pinned_recipe = db.dialect.connector.pinned_recipe(db)
+    app.close()
 
 
 def joined_connection(app: App, job: Job[Any, Any]) -> Sync | Async | None:

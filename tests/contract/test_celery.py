@@ -820,21 +820,26 @@ def test_an_application_factory_attaches_a_new_celery_each_time(shop: Shop):
 
 
 @on_sqlite
-@pytest.mark.parametrize("given", [{}, {"lease_ms": 20_000}], ids=str)
-def test_on_sqlite_a_task_has_a_short_lease_and_no_warning(shop: Shop, app_factory, database, caplog, given):
+@pytest.mark.parametrize(
+    ("of_task", "of_call", "of_worker", "lease"),
+    [
+        (None, None, None, 3_610),
+        (5, None, None, 60),
+        (600, None, None, 610),
+        (600, 900, None, 910),
+        (None, None, 7_200, 7_210),
+    ],
+)
+def test_on_sqlite_the_lease_covers_the_time_limit(shop: Shop, caplog, of_task, of_call, of_worker, lease):
     # contract: Y3
-    app = app_factory(settings={"database": {"default": {"url": database.url}}, "job": given})
-    celery, leases = Celery("leases", backend="cache+memory://", fixups=[]), []
-    attach(celery, app)
-
-    @celery.task(name="look", shared=False)
+    @shop.task(time_limit=of_task)
     def look():
-        job = app.jobs.get(current_context().id)
-        leases.append((job.lease_expires_at - job.claimed_at).total_seconds())
+        job = shop.app.jobs.get(current_context().id)
+        return (job.lease_expires_at - job.claimed_at).total_seconds()
 
-    with Shop(celery, app).worker():
-        get(look.delay())
-    assert leases == [pytest.approx(given.get("lease_ms", 60_000) / 1000, abs=15)]
+    with shop.worker(time_limit=of_worker):
+        seen = get(look.apply_async(time_limit=of_call))
+    assert seen == pytest.approx(lease, abs=8)
     assert "lease" not in caplog.text
 
 

@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from celery import Celery, bootsteps, chord, signals
 from celery.concurrency.base import BasePool
-from celery.exceptions import Retry
+from celery.exceptions import Reject, Retry
 from celery.worker import state
 from sqlalchemy.orm import Session
 
@@ -125,7 +125,7 @@ def test_a_follow_up_waits_for_the_database(shop: Shop, monkeypatch, kind):
 @pytest.mark.parametrize("acks_late", [True, False])
 def test_after_an_outage_as_long_as_the_lease_the_rules_for_a_crash_hold(shop: Shop, monkeypatch, acks_late):
     # contract: Y10
-    clock = iter(range(0, 10**9, 100))  # each try takes longer than a lease
+    clock = iter(range(0, 10**9, 10_000))  # each try takes longer than a lease
     monkeypatch.setattr("rowlock.celery.publisher.monotonic", lambda: next(clock))
     send_with_follow_up(shop, "chain", ran := [], acks_late=acks_late)
     fail_enqueues(shop, monkeypatch, DatabaseUnavailable("gone"), 1)
@@ -143,7 +143,7 @@ def test_a_chord_in_redis_gets_its_body_after_such_an_outage(shop: Shop, monkeyp
     with ExitStack() as stack:
         shop.celery.backend_cls = start_redis(stack, tmp_path)
         monkeypatch.setattr("celery.backends.redis.ResultConsumer.consume_from", lambda *_: None)  # Redis ends first
-        monkeypatch.setattr("rowlock.celery.publisher.monotonic", iter(range(0, 10**9, 100)).__next__)
+        monkeypatch.setattr("rowlock.celery.publisher.monotonic", iter(range(0, 10**9, 10_000)).__next__)
         send_with_follow_up(shop, "chord", ran := [], acks_late=acks_late)
         fail_enqueues(shop, monkeypatch, DatabaseUnavailable("gone"), 1)
         with shop.worker():
@@ -167,6 +167,66 @@ def test_a_job_is_dead_if_its_follow_up_is_refused(shop: Shop, monkeypatch, kind
     assert (ran, [job.error_class for job in shop.jobs(state="dead")]) == (["first"], ["OverflowError"])
 
 
+@on_sqlite
+def test_a_job_is_dead_if_its_requeue_is_refused(shop: Shop, monkeypatch):
+    # contract: Y10
+    @shop.task(acks_late=True)
+    def rejects():
+        raise Reject(requeue=True)
+
+    rejects.delay()
+    fail_enqueues(shop, monkeypatch, OverflowError(), 1)
+    with shop.worker():
+        shop.idle()
+    assert [(job.state, job.error_class) for job in shop.jobs()] == [("dead", "OverflowError")]
+
+
+@on_sqlite
+def test_a_job_says_that_the_error_callback_of_its_lost_process_was_refused(shop: Shop, monkeypatch):
+    # contract: Y10
+    @shop.task()
+    def exits():
+        sys.exit()
+
+    exits.apply_async(link_error=shop.task()(idle).si())
+    fail_enqueues(shop, monkeypatch, OverflowError(), 1)
+    with shop.worker():
+        shop.idle()
+    assert [(job.state, job.error_class) for job in shop.jobs()] == [("dead", "OverflowError")]
+
+
+@on_sqlite
+def test_a_tasks_own_delay_waits_for_a_connection(shop: Shop, monkeypatch):
+    # contract: Y13
+    later = shop.task()(idle)
+
+    @shop.task()
+    def sends():
+        later.delay()
+
+    sends.delay()
+    fail_enqueues(shop, monkeypatch, DatabaseUnavailable("too many connections"), 5)
+    with shop.worker():
+        shop.idle()
+    assert [job.state for job in shop.jobs()] == ["succeeded"] * 2
+
+
+@on_sqlite
+def test_tasks_that_are_put_off_are_logged_once_for_each_spell(shop: Shop, monkeypatch, caplog):
+    # contract: Y13
+    task, now, refusals = shop.task()(idle), [0.0], [DatabaseUnavailable("too many connections")] * 3
+    monkeypatch.setattr("rowlock.celery.runner.PAUSE_S", 0.01)
+    monkeypatch.setattr("rowlock.celery.publisher.monotonic", lambda: now[0])
+    with shop.worker():
+        for spells in (1, 2):
+            monkeypatch.setattr(shop.celery.rowlock.revocations, "is_revoked", Mock(side_effect=[*refusals, False]))
+            task.delay()
+            shop.idle()
+            assert caplog.text.count("too many connections") == spells
+            now[0] += 100
+    assert [(job.state, job.attempt) for job in shop.jobs()] == [("succeeded", 1)] * 2
+
+
 @on_two
 def test_a_task_cant_swallow_the_loss_of_its_retry(shop: Shop, monkeypatch):
     # contract: Y10
@@ -176,7 +236,7 @@ def test_a_task_cant_swallow_the_loss_of_its_retry(shop: Shop, monkeypatch):
             self.retry()
 
     careless.delay()
-    monkeypatch.setattr("rowlock.celery.publisher.monotonic", iter(range(0, 10**9, 100)).__next__)
+    monkeypatch.setattr("rowlock.celery.publisher.monotonic", iter(range(0, 10**9, 10_000)).__next__)
     fail_enqueues(shop, monkeypatch, DatabaseUnavailable("gone"), 1)
     with shop.worker():
         shop.idle()

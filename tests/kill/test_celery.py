@@ -190,7 +190,7 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
     assert (len(kit.effects("early")), len(kit.effects("late"))) == (1, 2)
 
 
-@on_sqlite
+@pytest.mark.databases("postgresql", reason="Y3: on SQLite, a lease is renewed only after twenty minutes")
 def test_a_warm_shutdown_renews_leases_until_the_pool_has_ended(shop):
     # contract: Y3
     kit = shop("prefork", runtime={"shutdown_ms": 100}, job={"lease_ms": 6_000})
@@ -212,7 +212,7 @@ def test_a_warm_shutdown_renews_leases_until_the_pool_has_ended(shop):
 def test_when_a_child_dies_celerys_settings_decide_and_a_lost_lease_kills_it(shop, engine):
     # contract: Y3
     again = "@task(acks_late=True, reject_on_worker_lost=True)\ndef again():\n    hold('again')"
-    kit = shop("prefork", more=again, job={"lease_ms": 6_000})
+    kit = shop("prefork", more=again)
     late, requeued = kit.module.late.delay(), kit.module.again.delay()
     start(kit)
     for name in ("late", "again"):
@@ -221,7 +221,7 @@ def test_when_a_child_dies_celerys_settings_decide_and_a_lost_lease_kills_it(sho
         get(late, 60)
     second = kit.wait_for("again", 2, timeout=60)[1]
     with engine.begin() as connection:
-        connection.exec_driver_sql("UPDATE rowlock_job SET token = 'another' WHERE job = 'again'")
+        connection.exec_driver_sql("UPDATE rowlock_job SET lease_expires_at = claimed_at WHERE job = 'again'")
     wait_until(lambda: is_gone(second.pid))
     kit.release("again")
     assert get(requeued, 60) is None

@@ -285,8 +285,8 @@ BUGS += [
         (
             "a follow-up is dropped in an outage",
             "publisher.py",
-            "                    sleep(OUTAGE_S)\n",
-            "                    return\n",
+            "                sleep(OUTAGE_S)\n",
+            "                return\n",
         ),
         ("a task whose child is killed succeeds", "runner.py", "Lost(ended.reason, timed_out=ended.timed_out)", "None"),
         (

@@ -35,15 +35,22 @@ proxy: Any = None
 
 
 def scenario(
-    expected: object, *, on_rowlock: object = _ALIKE, own_worker: bool = False, server: bool = False, slow: bool = False
+    expected: object,
+    *,
+    on_rowlock: object = _ALIKE,
+    own_worker: bool = False,
+    server: bool = False,
+    sqlite: bool = False,
+    slow: bool = False,
 ) -> Callable[[Callable[[], object]], None]:
-    """Declare a scenario, which returns what it saw as JSON values. Write the last three options as literals.
+    """Declare a scenario, which returns what it saw as JSON values. Write the last four options as literals.
 
     Args:
         expected: What it must return on both brokers.
         on_rowlock: What it must return on Rowlock instead, if that difference is intended.
         own_worker: It calls `start_worker`. Otherwise a shared worker runs, with the pool prefork and two slots.
         server: It needs a database server, so it doesn't run on SQLite.
+        sqlite: It runs only on SQLite.
         slow: It runs only in the suite `slow`.
     """
 

@@ -34,7 +34,8 @@ if IS_ROWLOCK:
     from rowlock.celery import attach
 
     if not IS_DJANGO:  # `celery worker` must outlast this deadline
-        app = App(DATABASE_URL, settings={"runtime": {"mode": "worker", "shutdown_ms": 100}, "job": {"poll_ms": 50}})
+        settings = {"runtime": {"mode": "worker", "shutdown_ms": 100}, "job": {"poll_ms": 50}}
+        app = App(DATABASE_URL, settings=settings | json.loads(os.environ.get("PARITY_SETTINGS", "{}")))
     attach(celery, app)
 
 signals.worker_ready.connect(lambda **_: (FOLDER / f"ready-{os.getpid()}").touch(), weak=False)

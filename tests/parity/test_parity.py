@@ -40,11 +40,13 @@ def cases() -> list[object]:
             is_django,
             name,
             id=f"{dialect}-{name}",
-            marks=[pytest.mark.slow] if "slow" in flags or dialect != "postgresql" else [],
+            marks=[pytest.mark.slow]
+            if "slow" in flags or dialect != ("sqlite" if "sqlite" in flags else "postgresql")
+            else [],
         )
         for dialect in DIALECTS
         for is_django, _, name, flags in sorted(found)
-        if dialect != "sqlite" or "server" not in flags
+        if ("server" if dialect == "sqlite" else "sqlite") not in flags
     ]
 
 

@@ -11,6 +11,7 @@ with Proxy(own_server.url) as proxy:
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import socket
 import struct
@@ -85,6 +86,8 @@ class Proxy:
         self.cut = Signal("the proxy cut a connection")
         self.requests = 0
         """How many chunks the clients have sent. For short statements, that is the number of round trips."""
+        self.max_connections = math.inf
+        """While this many connections are open, new ones are reset."""
         self.says: dict[bytes, bytes] = {}
         """Byte replacements in the server's responses, to imitate another server."""
 
@@ -92,6 +95,11 @@ class Proxy:
     def url(self) -> str:
         """The target's URL through this proxy, as a user writes it."""
         return plain(self._target.set(host="127.0.0.1", port=self.port).difference_update_query(["unix_socket"]))
+
+    @property
+    def connections(self) -> int:
+        """How many connections are open."""
+        return len(self._links)
 
     # --- from the test's thread ---
 
@@ -188,6 +196,8 @@ class Proxy:
         except OSError:
             return _reset(writer)
         link = _Link(writer, to_server)
+        if len(self._links) >= self.max_connections:
+            return link.reset()
         self._links.add(link)
         try:
             await asyncio.gather(self._up(link, reader), self._down(link, from_server))

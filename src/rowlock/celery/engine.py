@@ -1,7 +1,7 @@
 """Runs Rowlock's engine for `celery worker`. It claims jobs, and hands their messages over through a pipe.
 
-A fork copies the locks of other threads, and SQLite's record of its file locks. So if Celery's main process forks, the
-engine gets a process of its own, which is forked once, before any of its threads or connections exist.
+The engine gets a process of its own, which is forked once, before any of its threads or connections exist. In Celery's
+main process, a task could keep the GIL from it, and a fork would copy its locks and SQLite's record of its file locks.
 """
 
 from __future__ import annotations
@@ -13,15 +13,19 @@ import threading
 from collections.abc import Collection
 from contextlib import suppress
 from queue import Empty, SimpleQueue
+from time import monotonic
 from typing import Any, NamedTuple, NoReturn
 
 from rowlock import App, Context, StopReason, adapters
+from rowlock.celery.heartbeats import Heartbeats
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import COMMAND
 from rowlock.celery.tracing import Ended
 
 WATCH_S = 0.1
-"""How often a job's handler checks whether its task must stop."""
+"""How often each of the two processes checks whether a task must stop."""
+POOL = 2
+"""The default size of the engine's connection pools. Larger ones would keep connections that the tasks need."""
 log = logging.getLogger("rowlock")
 
 
@@ -33,13 +37,10 @@ class Delivery(NamedTuple):
     message: dict[str, Any]
     """The message in kombu's format."""
     attempt: adapters.HostedAttempt
-
-
-class Terminate(NamedTuple):
-    """An order to stop a task: with a revocation's `signal`, or without one because its job is no longer held."""
-
-    tag: str
-    signal: str | int | None = None
+    slot: int = 0
+    """The task's index in `Heartbeats`."""
+    receive_by: float = 0.0
+    """When the engine takes the task back, unless the main process has received it."""
 
 
 class Pipe:
@@ -66,6 +67,8 @@ class Engine:
     """The engine's end of the pipe, and the `Host` that Rowlock's worker sees."""
 
     command = COMMAND
+    time_limit: float | None = None
+    """The worker's option `--time-limit`, in seconds."""
 
     def __init__(
         self, app: App, revocations: Revocations, pipe: Pipe, node: str, queues: Collection[str], slots: int
@@ -73,6 +76,9 @@ class Engine:
         self.node = node
         self.queues: Collection[str] = [*queues, adapters.NOTES_QUEUE]
         self.slots = slots
+        self.heartbeats = Heartbeats(slots)
+        self._free_slots = list(range(slots))
+        self._lease_s = app.settings.job.lease_ms / 1000
         self._app = app
         self._revocations = revocations
         self._pipe = pipe
@@ -104,6 +110,7 @@ class Engine:
         """Serve in a forked process. It outlasts the signals that stop Celery's worker, but not that worker."""
         try:
             self._has_own_process = True
+            adapters.prepare_process(self._app, pool=POOL)
             for name in ("SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"):
                 signal.signal(getattr(signal, name), signal.SIG_IGN)
             self.serve()
@@ -120,23 +127,34 @@ class Engine:
         """Wait until Celery's worker shuts down, or reloads."""
         self._interrupted.wait()
 
+    def is_responding(self) -> bool:
+        """Return whether Celery's main process has run its loop within a lease."""
+        return monotonic() < self.heartbeats.main[0] + self._lease_s
+
     def run(self, ctx: Context, delivery: Delivery) -> Ended:
         """Hand a task over, and wait until it has ended."""
-        answer = SimpleQueue[Ended]()
+        answer, beats = SimpleQueue[Ended](), self.heartbeats
         with self._lock:
-            if self._is_closed:
+            if self._is_closed or not self._free_slots:
                 return Ended("unstarted")
-            self._waiting[delivery.tag] = answer
-        self._pipe.send(delivery)
-        is_revoked = False
-        while True:
-            with suppress(Empty):
-                return answer.get(timeout=WATCH_S)
-            if ctx.stop_reason is StopReason.CANCELLED and not is_revoked:
-                is_revoked = True
-                self._pipe.send(Terminate(delivery.tag, self._revocations.signal_of(ctx)))
-            elif ctx.stop_reason not in (None, StopReason.CANCELLED):
-                self._pipe.send(Terminate(delivery.tag))
+            self._waiting[delivery.tag], slot = answer, self._free_slots.pop()
+        try:
+            receive_by = min(beats.main[0], monotonic()) + self._lease_s
+            beats.received[slot], beats.lease_end[slot] = 0, _lease_end(ctx)
+            self._pipe.send(delivery._replace(slot=slot, receive_by=receive_by))
+            is_revoked = False
+            while True:
+                with suppress(Empty):
+                    return answer.get(timeout=WATCH_S)
+                beats.lease_end[slot] = _lease_end(ctx)
+                # The main process writes the flag and then reads the clock, so it can't start what is taken back here.
+                if monotonic() > receive_by and not beats.received[slot]:
+                    self._end(delivery.tag, Ended("unstarted"))
+                elif ctx.stop_reason is StopReason.CANCELLED and not is_revoked:
+                    is_revoked = True
+                    self._pipe.send(("terminate", delivery.tag, self._revocations.signal_of(ctx)))
+        finally:
+            self._free_slots.append(slot)
 
     def _read(self) -> None:
         while (message := self._pipe.receive()) is not None:
@@ -166,3 +184,8 @@ class Engine:
     def _end(self, tag: str, ended: Ended) -> None:
         if (answer := self._waiting.pop(tag, None)) is not None:
             answer.put(ended)
+
+
+def _lease_end(ctx: Context) -> float:
+    """Return when the running job's task must stop, unless its lease is renewed."""
+    return monotonic() + adapters.lease_left_s() if ctx.stop_reason in (None, StopReason.CANCELLED) else 0.0

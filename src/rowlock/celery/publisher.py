@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import sys
 import threading
@@ -33,9 +34,12 @@ REQUEUE_S = 0.25
 """The pause before a task runs again after `Reject(requeue=True)`."""
 OUTAGE_S = 0.5
 """The pause before a message on a task's behalf is sent again."""
+SPELL_S = 60.0
+"""Waits for the database that are less than this apart get only one warning."""
 _CANVAS = "celery.canvas"
 REMEMBERED = 1_000
 """How many of its latest tasks each thread remembers, to notice a wait for an uncommitted one."""
+log = logging.getLogger("rowlock")
 
 
 class JobId(NamedTuple):
@@ -60,6 +64,8 @@ class Sender:
     task_id: str
     deferred: list[Call] | None
     """If this is a list, it collects what Celery sends on the task's behalf, until the task has ended."""
+    patience_s: float
+    """How long a message waits for the database."""
     sent: Counter[str] = field(default_factory=Counter[str])
     retry: tuple[str, str] | None = None
     """The name and the key of the job that retries the task."""
@@ -85,6 +91,7 @@ class Publisher:
         self.jobs = jobs
         self.is_django = is_django
         self._recent = _Recent()
+        self._waited_at = float("-inf")
         jobs.app.on("enqueued")(self._on_enqueued)
 
     @property
@@ -98,18 +105,23 @@ class Publisher:
         return _sender.get()
 
     @contextmanager
-    def sending_as(self, ctx: Context, task_id: str, *, defers: bool = False) -> Generator[Sender]:
-        """Mark what the block publishes as sent by this job. Raises `Unsent`."""
-        sender = Sender(ctx, task_id, [] if defers or self.defers else None)
+    def sending_as(
+        self, ctx: Context, task_id: str, *, defers: bool = False, patience_s: float | None = None
+    ) -> Generator[Sender]:
+        """Mark what the block publishes as sent by this job. Raises `Unsent`, or else the sender's `refusal`."""
+        patience_s = patience_s or self.jobs.app.settings.job.lease_ms / 1000
+        sender = Sender(ctx, task_id, [] if defers or self.defers else None, patience_s)
         token = _sender.set(sender)
         try:
             yield sender
             raise_if_unsent()
         finally:
             _sender.reset(token)
-        with suppress(Exception):  # it is the sender's `refusal`
+        with suppress(Exception):  # it becomes the `refusal`
             for call in sender.deferred or ():
                 self._store(sender, call)
+        if sender.refusal is not None:
+            raise sender.refusal
 
     def publish(self, message: TaskMessage) -> None:
         """Enqueue a message. Raises kombu's `OperationalError` in an outage, and the other errors of an enqueue."""
@@ -125,7 +137,8 @@ class Publisher:
             except DatabaseUnavailable:
                 if adapters.joined_connection(self.jobs.app, call.job) is not None:
                     raise
-                self.jobs.app.enqueue_many([call])  # on a new connection; the key finds a job whose reply was lost
+                # On a new connection. The key finds a job whose reply was lost.
+                self._enqueue(call, sender.patience_s if sender else 0, DatabaseUnavailable)
         except DatabaseUnavailable as error:
             raise OperationalError(str(error)) from error
         self._remember(message.id)
@@ -204,20 +217,34 @@ class Publisher:
         del self._recent.by_task[task_id]
         return None
 
+    def report_wait(self, what: str, error: BaseException) -> None:
+        """Log that something waits for the database, unless this process has logged the current spell."""
+        last, self._waited_at = self._waited_at, monotonic()
+        if self._waited_at - last > SPELL_S:
+            log.warning("%s, and others may be, too. Rowlock tries again by itself. The cause: %s", what, error)
+
     def _store(self, sender: Sender, call: Call) -> None:
-        """Enqueue a call outside of the task's transaction. Its key makes it safe to try again in an outage."""
-        app = self.jobs.app
-        until = monotonic() + app.settings.job.lease_ms / 1000
+        """Enqueue a call outside of the task's transaction."""
+        passing = DatabaseUnavailable, EnqueueBusy, TransactionConflict
         with _noting_refusal(sender):
-            while True:
-                try:
-                    app.enqueue_many([call], detached=True)
-                except (DatabaseUnavailable, EnqueueBusy, TransactionConflict) as error:
-                    if monotonic() >= until:
-                        raise Unsent(f"the task's follow-up {call.job.name!r} couldn't be stored: {error}") from error
-                    sleep(OUTAGE_S)
-                else:
-                    return
+            try:
+                self._enqueue(call, sender.patience_s, *passing, detached=True)
+            except passing as error:
+                raise Unsent(f"the task's follow-up {call.job.name!r} couldn't be stored: {error}") from error
+
+    def _enqueue(self, call: Call, patience_s: float, *passing: type[Exception], detached: bool = False) -> None:
+        """Enqueue a call, and try again after the `passing` errors. Its key makes that safe."""
+        until = monotonic() + patience_s
+        while True:
+            try:
+                self.jobs.app.enqueue_many([call], detached=detached)
+            except passing as error:
+                if monotonic() >= until:
+                    raise
+                self.report_wait(f"A message for the task {call.job.name!r} is waiting to be stored", error)
+                sleep(OUTAGE_S)
+            else:
+                return
 
     def _marked(self, own: TaskJob, stored: Stored) -> Stored:
         return stored if own.task is not None else stored._replace(message={**stored.message, "by_name": True})

@@ -15,7 +15,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import WorkerLostError
 
 from rowlock import Context, Dead, Drop, Outcome, Snooze
-from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried
+from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit
 from rowlock.celery.engine import Delivery, Engine
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher, Unsent, key_from
@@ -52,7 +52,10 @@ class Runner:
         try:
             with self._publisher.sending_as(ctx, str(request.id)):
                 outcome = self._instead_of_start(ctx, own, stored, request)
-        except (DatabaseUnavailable, Unsent):  # the task hasn't started, so this attempt doesn't count
+            if limit := request.time_limits[0] or own.task.time_limit or (self.engine and self.engine.time_limit):
+                cover_time_limit(limit)
+        except (DatabaseUnavailable, Unsent) as error:  # the task hasn't started, so this attempt doesn't count
+            self._publisher.report_wait(f"The task {ctx.job!r} is put off", error)
             return Snooze(PAUSE_S)
         if outcome:
             return outcome

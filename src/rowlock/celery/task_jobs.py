@@ -19,6 +19,7 @@ from rowlock.errors import DeclarationError, EnqueueValueError
 
 COMMAND = "celery worker"
 DAY_S = 86_400
+HOUR_S = 3_600
 MAX_STARTS = 10
 """How often a task with `acks_late` starts at most. It ends a task that kills its worker each time."""
 SPARE_ATTEMPTS = 2
@@ -137,6 +138,7 @@ class TaskJobs:
             task.name,
             handler,
             source=_function_of(task),
+            time_limit=task.time_limit or max(task.soft_time_limit or 0, HOUR_S),
             queue=self._queue(task),
             max_attempts=max_starts + SPARE_ATTEMPTS,
             retry_on=(),  # a retry is a new message, as in Celery

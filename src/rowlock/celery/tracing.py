@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from billiard.einfo import ExceptionInfo
-from celery import current_app, signals
+from celery import signals
 from celery.exceptions import Ignore, Reject, Retry
 
 from rowlock.adapters import HostedAttempt, PortableError
@@ -18,6 +18,8 @@ from rowlock.celery.publisher import Publisher, Sender, Unsent
 NotStarted = Literal["unstarted", "postponed", "discarded"]
 How = Literal["succeeded", "ignored", "retried", "failed", "rejected", "requeued", "lost", "crashed", NotStarted]
 _raised: ContextVar[dict[str, BaseException | None] | None] = ContextVar("rowlock_celery_raised", default=None)
+steps: dict[int, Any] = {}
+"""The running bootsteps by id. Celery's `current_app` would lead to the last application that a task has created."""
 
 
 class Ended(NamedTuple):
@@ -34,23 +36,24 @@ class Ended(NamedTuple):
     """Whether Celery's worker has announced that the task is revoked."""
 
 
-def in_pool(attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any) -> Any:
+def in_pool(step: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any) -> Any:
     """Run a task. Celery's pool calls this in place of `trace`, with that function's arguments."""
-    celery: Any = current_app
-    return traced(celery.rowlock.connected().publisher, attempt, task_id, partial(trace, name, task_id, *more))
+    publisher, lease_s = steps[step].before_task(), attempt.record.lease_ms / 1000
+    return traced(publisher, attempt, task_id, partial(trace, name, task_id, *more), patience_s=lease_s)
 
 
 def traced(
-    publisher: Publisher, attempt: HostedAttempt, task_id: str, trace: Callable[[], Any], *, defers: bool = False
+    publisher: Publisher, attempt: HostedAttempt, task_id: str, trace: Callable[[], Any], **options: Any
 ) -> tuple[Any, Ended]:
     """Call `trace`, which returns Celery's `(failed, value, runtime)`. Return that, and how the task has ended.
 
     If the tracer itself raises, the first is an `ExceptionInfo`. If a message couldn't be stored in time, it is None.
+    The `options` are those of `Publisher.sending_as`.
     """
     raised: dict[str, BaseException | None] = {}
-    token = _raised.set(raised)
+    token, result = _raised.set(raised), None
     try:
-        with attempt.running(), publisher.sending_as(attempt.context(), task_id, defers=defers) as sender:
+        with attempt.running(), publisher.sending_as(attempt.context(), task_id, **options) as sender:
             try:
                 result = trace()
                 error = exception_of(result[1]) if result[0] else None
@@ -58,6 +61,8 @@ def traced(
                 result, error = ExceptionInfo(), escaped
     except Unsent as unsent:
         return None, Ended("crashed", str(unsent))
+    except Exception as refusal:  # noqa: BLE001 - it becomes the job's error
+        return result, Ended("failed", error=portable(refusal))
     finally:
         _raised.reset(token)
     return result, _ended(sender, raised.get(task_id) or error)
@@ -70,21 +75,19 @@ def exception_of(info: Any) -> BaseException:
 
 
 def _ended(sender: Sender, error: Any) -> Ended:
-    if sender.refusal is not None:
-        return Ended("failed", error=_portable(sender.refusal))
     if sender.retry is not None:  # it runs again, whatever has happened since
         cause = error.exc if isinstance(error, Retry) else error
-        return Ended("retried", error=None if cause is None else _portable(cause), retry=sender.retry)
+        return Ended("retried", error=None if cause is None else portable(cause), retry=sender.retry)
     if error is None:
         return Ended("succeeded")
     if isinstance(error, Ignore) or (isinstance(error, Retry) and sender.sent):
         return Ended("ignored")
     if isinstance(error, Reject):
         return Ended("requeued" if error.requeue else "rejected", "the task raised Reject")
-    return Ended("failed", error=_portable(error))
+    return Ended("failed", error=portable(error))
 
 
-def _portable(error: BaseException) -> PortableError:
+def portable(error: BaseException) -> PortableError:
     """Start the traceback at the task. The package of its first frame counts as the user's code in a job's location."""
     whole = first = error.__traceback__
     while first and first.tb_next and str(first.tb_frame.f_globals.get("__name__")).startswith("celery."):

@@ -11,6 +11,7 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from rowlock import State
+from rowlock.celery.engine import WATCH_S
 from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
@@ -153,7 +154,9 @@ class Transport(virtual.Transport):
         """Let the worker's event loop receive the engine's messages."""
         step = self.adapter.step
         loop.add_reader(step.fileno(), step.receive)
+        loop.call_repeatedly(WATCH_S, step.watch)
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Receive the engine's next message, in a worker without an event loop."""
+        self.adapter.step.watch()
         self.adapter.step.receive(_POLL_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import multiprocessing
 import os
 import threading
@@ -11,18 +12,20 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import TimeLimitExceeded
 from celery import bootsteps
-from celery.concurrency import prefork
+from celery.apps.worker import Worker
+from celery.concurrency import prefork, solo
 from celery.worker import state
 
 from rowlock import adapters
 from rowlock.celery import checks, tracing
-from rowlock.celery.engine import Delivery, Engine, Pipe, Terminate
-from rowlock.celery.publisher import Unsent
+from rowlock.celery.engine import WATCH_S, Delivery, Engine, Pipe
+from rowlock.celery.publisher import Publisher, Unsent
 from rowlock.celery.tracing import Ended
 
 log = logging.getLogger("rowlock")
@@ -38,6 +41,7 @@ class Task:
     """Celery's `Request`, once the pool has the task."""
     ended: Ended | None = None
     is_requeued: bool = False
+    has_lost_lease: bool = False
 
 
 class EngineStep(bootsteps.StartStopStep):
@@ -69,12 +73,15 @@ class EngineStep(bootsteps.StartStopStep):
         self._queues = sorted(queue.name for queue in parent.app.amqp.queues.consume_from.values())
         ours, theirs = multiprocessing.Pipe()
         self._pipe, self._pid = Pipe(ours), None
-        adapter.step = self
+        adapter.step = tracing.steps[id(self)] = self
         connection = parent.app.connection_for_write()
         adapter.revocations.events = parent.app.events.Dispatcher(connection, parent.hostname, parent.task_events)
         engine = Engine(app, adapter.revocations, Pipe(theirs), parent.hostname, self._queues, self._slots)
-        adapter.runner.engine = engine
-        if hasattr(os, "fork") and (self._has_children or parent.beat):
+        adapter.runner.engine, engine.time_limit, self._heartbeats = engine, parent.time_limit, engine.heartbeats
+        is_command = isinstance(parent, Worker) and threading.current_thread() is threading.main_thread()
+        self._is_new = hasattr(os, "fork") and bool(is_command or self._has_children or parent.beat)
+        """Whether this process is neither the engine's, nor has run a task."""
+        if self._is_new:
             for fixup in checks.django_fixups(parent.app):
                 fixup.worker_fixup.close_database()
             # Only this process may hold its end of the pipe, or the engine wouldn't notice its death. And no fork may
@@ -110,6 +117,7 @@ class EngineStep(bootsteps.StartStopStep):
         self._pipe.connection.close()
         self._adapter.step = self._adapter.runner.engine = self._adapter.revocations.events = None
         self._hosting.close()
+        del tracing.steps[id(self)]
         if self._pid is not None:
             with suppress(ChildProcessError):
                 os.waitpid(self._pid, 0)
@@ -135,6 +143,7 @@ class EngineStep(bootsteps.StartStopStep):
         """Pass a queue's messages to `callback`. Return False if the engine doesn't serve that queue."""
         if queue in self._queues:
             self._consumers[queue] = callback
+            self.watch()
             self._pipe.send("consume")
         return queue in self._queues
 
@@ -155,10 +164,18 @@ class EngineStep(bootsteps.StartStopStep):
                 state.maybe_shutdown()
             case Delivery() as delivery:
                 self._deliver(delivery)
-            case Terminate() as order:
-                self._terminate(order)
+            case ("terminate", tag, signal):
+                self._terminate(tag, signal)
             case _:
                 pass
+
+    def watch(self) -> None:
+        """Show the engine that this process responds, and stop the tasks whose leases have ended."""
+        now = self._heartbeats.main[0] = monotonic()
+        for task in list(self._tasks.values()):
+            # The slot is read first, because it goes to another task when this one has ended.
+            if self._heartbeats.lease_end[task.delivery.slot] < now and task.delivery.tag in self._tasks:
+                self._stop_without_lease(task)
 
     def discard(self, tag: str, ended: Ended) -> None:
         """End a task that Celery has acknowledged or rejected, unless the pool has it."""
@@ -170,11 +187,16 @@ class EngineStep(bootsteps.StartStopStep):
     def _deliver(self, delivery: Delivery) -> None:
         # Rowlock has waited for the eta. Celery would wait again if this clock is behind, or after "run now".
         task = self._tasks[delivery.tag] = Task(delivery, delivery.message["headers"].pop("eta", None))
+        self._heartbeats.received[delivery.slot] = 1
+        if monotonic() > min(delivery.receive_by, self._heartbeats.lease_end[delivery.slot]):
+            self._end(task, Ended("unstarted"))
+            return
         if (consumer := self._consumers.get(delivery.queue)) is None:
             self._end(task, Ended("postponed"))
             return
         with self._sending(task):
             consumer(delivery.message)
+        self._heartbeats.main[0] = monotonic()  # with `solo`, the task has run
         if task.ended is not None:
             self.discard(delivery.tag, task.ended)
 
@@ -221,17 +243,32 @@ class EngineStep(bootsteps.StartStopStep):
                 on_timeout(soft, timeout)
 
         options |= {"callback": finished, "error_callback": failed, "timeout_callback": limit_reached}
-        return apply_async(tracing.in_pool, (task.delivery.attempt, target, *args), **options)
+        self._heartbeats.main[0] = math.inf if isinstance(self._worker.pool, solo.TaskPool) else monotonic()
+        return apply_async(tracing.in_pool, (id(self), task.delivery.attempt, target, *args), **options)
+
+    def before_task(self) -> Publisher:
+        """Prepare the pool's process or thread for a task, and return the publisher."""
+        if self._is_new:
+            self._is_new = False
+            adapters.prepare_process(self._adapter.jobs.app)
+        self._worker.app.set_current()  # or a `shared_task` is sent through an application of an earlier task
+        self._worker.app.set_default()
+        return self._adapter.publisher
 
     @contextmanager
     def _sending(self, task: Task) -> Generator[None]:
         """Mark what Celery publishes in the block, such as an error callback, as sent on behalf of the task."""
         attempt, task_id = task.delivery.attempt, str(task.delivery.message["headers"]["id"])
+        sender = None
         try:
             with attempt.running(), self._adapter.publisher.sending_as(attempt.context(), task_id) as sender:
                 yield
         except Unsent as unsent:
             task.ended = Ended("crashed", str(unsent))
+        except Exception as error:
+            if sender is None or error is not sender.refusal:
+                raise
+            task.ended = Ended("failed", error=tracing.portable(error))
         else:
             if sender.retry is not None:  # `retry_on_worker_lost`
                 task.ended = Ended("retried", retry=sender.retry)
@@ -253,24 +290,33 @@ class EngineStep(bootsteps.StartStopStep):
         if self._tasks.pop(task.delivery.tag, None) is not None:
             self._pipe.send((task.delivery.tag, ended))
 
-    def _terminate(self, order: Terminate) -> None:
-        task, pool = self._tasks.get(order.tag), self._worker.pool
-        if task is None or task.request is None or not self._has_children:
+    def _terminate(self, tag: str, signal: str | int) -> None:
+        if (task := self._tasks.get(tag)) is None or task.request is None or not self._has_children:
             return
         try:
             with self._sending(task):
-                if order.signal is not None:
-                    task.request.terminate(pool, order.signal)
-                elif task.request.time_start is not None:
-                    task.request._already_cancelled = True  # noqa: SLF001 - or Celery would report it as revoked
-                    pool.terminate_job(task.request.worker_pid, 9)
+                task.request.terminate(self._worker.pool, signal)
         except Exception:
             log.exception("The task %s couldn't be terminated. If it hangs, restart this worker.", task.request.id)
 
+    def _stop_without_lease(self, task: Task) -> None:
+        if task.has_lost_lease or task.request is None or task.request.time_start is None:
+            return
+        task.has_lost_lease = True
+        effect = "Its process is killed" if self._has_children else "This pool can't stop it, so it may run twice"
+        log.warning("The task %s has lost its lease, or has run for too long. %s.", task.request.id, effect)
+        if self._has_children:
+            task.request._already_cancelled = True  # noqa: SLF001 - or Celery would report it as revoked
+            self._worker.pool.terminate_job(task.request.worker_pid, 9)
+
     def _read_until_the_end(self) -> None:
-        while (message := self._pipe.receive()) is not None:
-            if isinstance(message, Terminate):
-                self._terminate(message)
+        while True:
+            self.watch()
+            if self._pipe.connection.closed or self._pipe.connection.poll(WATCH_S):
+                if (message := self._pipe.receive()) is None:
+                    return
+                if message[0] == "terminate":
+                    self._terminate(*message[1:])
 
 
 def _flush_unsent(pool: Any, flush: Callable[[], None]) -> None:

@@ -539,6 +539,8 @@ class Job(ConfiguredJob[P, H]):
         self._read_codecs = read_codecs
         self._can_be_typed = True
         """False for Django's and Celery's tasks, which ignore annotations. Strict type and lease rules skip them."""
+        self._time_limit: timedelta | None = None
+        """How long the job's host lets it run. On SQLite, its lease covers this instead of the timeout."""
         self._command: str | None = None
         """The command of the library that hosts the job, such as "celery worker". None if `rowlock run` runs it."""
 

@@ -18,6 +18,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.store import direct
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
+from rowlock.store.dialects.connector import EngineRecipe
 from rowlock.store.interrupts import abort, is_interrupt
 from rowlock.store.types import JOINED, SYSTEM, Backlogs, Clock
 from rowlock.store.wakeups import NotifyThrottle
@@ -79,6 +80,10 @@ class SqlContext:
         """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
         self.trusted_from = 0.0
         """The time (monotonic) of the last connection failure. Older connections are discarded at checkout."""
+        self.pinned_recipe: EngineRecipe | None = None
+        """How sync engines connect, if that must not follow the working directory and the environment."""
+        self.max_idle_s: float | None = None
+        """How long a sync engine keeps an unused connection at most. None is no limit."""
         self.notify = False
         """The setting `database.<name>.notify`."""
         self.notify_throttle = NotifyThrottle()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import select
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -83,7 +84,10 @@ def sync_engine(db: SqlContext, target: Target, max_connections: int | None, *, 
 
     Connections use autocommit. With `for_handlers`, they use ordinary transactions and the pool can overflow.
     """
-    return _engine(db, target, max_connections, is_async=False, for_handlers=for_handlers)
+    engine = _engine(db, target, max_connections, is_async=False, for_handlers=for_handlers)
+    if db.max_idle_s is not None:
+        _close_idle(engine, db.max_idle_s)
+    return engine
 
 
 def async_engine(
@@ -146,7 +150,8 @@ def _given(db: SqlContext, target: Target, *, is_async: bool) -> Engine | None:
 
 
 def _from_url(db: SqlContext, *, is_async: bool, for_claims: bool = False, **options: Any) -> Engine | None:
-    if (recipe := db.dialect.connector.recipe(db, is_async=is_async)) is None:
+    pinned = None if is_async else db.pinned_recipe
+    if (recipe := pinned or db.dialect.connector.recipe(db, is_async=is_async)) is None:
         return None
     options |= {"connect_args": recipe.connect_args, "pool_logging_name": LOGGING_NAME}
     try:
@@ -308,6 +313,26 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     event.listen(engine, "checkout", taken)
     event.listen(engine, "checkin", returned)
     event.listen(engine, "detach", returned)
+
+
+def _close_idle(engine: Engine, seconds: float) -> None:
+    """Close the pool's unused connections this long after one is returned. So busy processes take turns, too."""
+    is_due = threading.Lock()
+
+    def close() -> None:
+        is_due.release()
+        engine.pool.dispose()
+
+    def returned(*_: object) -> None:
+        if is_due.acquire(blocking=False):
+            timer = threading.Timer(seconds, close)
+            timer.daemon = True
+            try:
+                timer.start()
+            except RuntimeError:  # there is no thread left, or the process is exiting
+                is_due.release()
+
+    event.listen(engine, "checkin", returned)
 
 
 def has_worked_since(conn: Connection, _db: SqlContext, since: float) -> bool:

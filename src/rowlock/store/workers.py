@@ -62,12 +62,14 @@ def write_alive(
     pid_namespace: str = "",
     command: str | None = None,
     node: str | None = None,
+    *,
+    hangs: bool = False,
 ) -> None:
-    """Write this worker's heartbeat."""
+    """Write this worker's heartbeat. If it `hangs`, write one that has timed out."""
     now, table = database_now(conn, db), schema.worker
     identity = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
     identity |= {"command": command, "node": node}
-    alive = identity | {"seen_at": now, "ended_at": None}
+    alive = identity | {"seen_at": now - HEARTBEAT_TIMEOUT if hangs else now, "ended_at": None}
     if not conn.execute(table.update().where(table.c.name == name).values(alive)).rowcount:
         new = (
             "INSERT INTO rowlock_worker (name, pid_namespace, version, command, node, queues, started_at, seen_at)"
@@ -110,7 +112,7 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
             running[row.name],
             row.started_at,
             row.seen_at,
-            is_alive=now - row.seen_at <= HEARTBEAT_TIMEOUT,
+            is_alive=now - row.seen_at < HEARTBEAT_TIMEOUT,
             command=row.command,
             node=row.node,
         )

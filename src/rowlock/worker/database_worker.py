@@ -71,7 +71,7 @@ class DatabaseWorker:
         self.renewal_services: list[RenewalService] = []
         """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
-        self._heartbeat = HeartbeatWriter(db, self._health("heartbeat"), slots, registry.command, resources.node)
+        self._heartbeat = HeartbeatWriter(db, self._health("heartbeat"), slots, registry.command, resources)
         self._serving: list[Service] = [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.wakes[db] = self._wake
@@ -286,6 +286,11 @@ class DatabaseWorker:
         """Trigger a claim for all queues."""
         for producer in self.producers:
             producer.call()
+
+    def on_host_change(self) -> None:
+        """Write the heartbeat and claim now, because the host has begun or ceased to hang."""
+        self._heartbeat.wake()
+        self.wake()
 
     def _wake(self, queues: Collection[str] | None) -> None:
         """Trigger a claim for these queues. With None, only poll all queues, which is cheaper if nothing is due."""

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
-from typing import NoReturn, Protocol
+from typing import TYPE_CHECKING, NoReturn, Protocol, cast
+
+from sqlalchemy.exc import OperationalError
 
 from rowlock.databases import current_schema
 from rowlock.errors import StepError
 from rowlock.model.context import Context
+from rowlock.store.driver_errors import unavailable
+from rowlock.store.jobs.renew import renew_one
+from rowlock.store.lease_clock import monotonic
+from rowlock.store.types import LeaseRef
 from rowlock.worker.attempts import log_fields
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.handler_processes.messages import fields_of
+from rowlock.worker.lease_length import LEASE_MARGIN
+
+if TYPE_CHECKING:
+    from rowlock.worker.attempts.attempt import Attempt
 
 
 class Host(Protocol):
@@ -31,6 +41,10 @@ class Host(Protocol):
 
     def wait_until_closed(self) -> None:
         """Block until the pool takes no more jobs."""
+        ...
+
+    def is_responding(self) -> bool:
+        """Return False while the host hangs. The worker then claims nothing, and is neither alive nor healthy."""
         ...
 
 
@@ -65,6 +79,32 @@ class HostedAttempt:
 
     def fail_from_task(self, error: BaseException) -> None:
         """Ignore `error`, because the job starts no tasks on the worker's loop."""
+
+
+def lease_left_s() -> float:
+    """Return the seconds until the running job's lease ends, unless it is renewed. Call it in the job's handler."""
+    attempt = cast("Attempt", current.get())
+    return attempt.renewed_at + attempt.lease_s - monotonic()
+
+
+def cover_time_limit(seconds: float) -> None:
+    """On SQLite, extend the running job's lease if it doesn't cover this time limit. Call it in the job's handler.
+
+    Args:
+        seconds: How long the job's host lets this attempt run.
+
+    Raises:
+        DatabaseUnavailable: The lease couldn't be written.
+    """
+    attempt = cast("Attempt", current.get())
+    db, lease_s = attempt.owner.db, min(seconds, attempt.deadline.timeout_s) + LEASE_MARGIN.total_seconds()
+    if db.writes_alone and lease_s > attempt.lease_s:
+        record = attempt.record._replace(lease_ms=round(lease_s * 1000))
+        try:
+            if db.run(renew_one, LeaseRef(record.id, record.token, record.lease_ms)):
+                attempt.record, attempt.lease_s = record, lease_s
+        except OperationalError as error:  # another connection has the write lock
+            raise unavailable(db, error) from error
 
 
 def _refuse_steps(context: Context) -> NoReturn:

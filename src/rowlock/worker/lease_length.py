@@ -44,8 +44,6 @@ def is_strict(job: Job[Any, Any], settings: Settings) -> bool:
 
 def given_lease(job: Job[Any, Any], settings: Settings) -> timedelta | None:
     """Return the lease that Rowlock must not change: the job's own or, in a strict application, a given setting."""
-    if job.lease is None and job._command is not None:  # a hosted job's timeout is a day
-        return timedelta(milliseconds=settings.job.lease_ms)
     return job.lease or (settings.given_lease if is_strict(job, settings) else None)
 
 
@@ -59,7 +57,8 @@ def lease_of(job: Job[Any, Any], settings: Settings, db: Database) -> timedelta:
     given = given_lease(job, settings)
     if given is None:
         default = timedelta(milliseconds=settings.job.lease_ms)
-        return max(default, job.timeout + LEASE_MARGIN) if db.writes_alone else default
+        longest_run = job.timeout if job._time_limit is None else job._time_limit
+        return max(default, longest_run + LEASE_MARGIN) if db.writes_alone else default
     return covering(job, given) if must_cover_timeout(job, settings, db) else given
 
 

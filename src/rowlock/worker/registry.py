@@ -133,7 +133,8 @@ class JobRegistry:
         self._timeout_max_ms = settings.timeout_max_ms
         self._keep_texts = settings.errors == "full"
         self._settings = app.settings
-        self._given_leases = tuple(name for name, job in self.names.items() if given_lease(job, app.settings))
+        # A hosted job's stored timeout is a day, so its lease isn't extended to that.
+        self._given_leases = tuple(n for n, job in self.names.items() if given_lease(job, app.settings) or job._command)
         self._warned: set[str] = set()
 
     batch_size: int | None = None

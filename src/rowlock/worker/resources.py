@@ -33,7 +33,10 @@ class WorkerResources:
         state: Any = None,
         max_memory_mb: int | None = None,
         node: str | None = None,
+        is_responding: Callable[[], bool] = lambda: True,
     ) -> None:
+        self.is_responding = is_responding
+        """Returns False while the worker's host hangs."""
         self.node = node
         self.loop = loop
         self.pid = os.getpid()

@@ -41,7 +41,7 @@ CUT_OFF_S = 1.0
 FLUSH_S = 5.0
 # How long `drain` waits for the database to write its settlements.
 DRAIN_FLUSH_S = 60.0
-# How often `until_idle` checks.
+# How often `until_idle` and `_watch` check.
 IDLE_CHECK_S = 0.25
 
 
@@ -184,6 +184,8 @@ class Worker:
             for each in feature.worker_services(self._app, self._resources, outages)
         ]
         self._feature_tasks = [each.start(self._stuck) for each in self._feature_services]
+        if self.host is not None:
+            self._feature_tasks.append(asyncio.create_task(self._watch(self.host)))
         self.health.status = "ok"
         if self.failed_by is not None:  # the lifespan ended while the tables were checked
             on_stuck()
@@ -287,6 +289,7 @@ class Worker:
             state=self._lifespan.state,
             max_memory_mb=max_memory_mb,
             node=None if self.host is None else self.host.node,
+            is_responding=(lambda: True) if self.host is None else self.host.is_responding,
         )
         if self._owns_loop:
             stray_tasks.install(loop)
@@ -311,6 +314,23 @@ class Worker:
             )
             for name in names
         ]
+
+    async def _watch(self, host: Host) -> None:
+        """Report when the host begins to hang, and when it responds again."""
+        beat = self.health.beat("host", float("inf"))
+        while True:
+            await asyncio.sleep(IDLE_CHECK_S)
+            if (hangs := not host.is_responding()) == beat.hangs:
+                continue
+            beat.hangs = hangs
+            if hangs:
+                beat.failed(why := f"the main process of `{host.command}` hasn't responded for a lease")
+                log.error("%s, so this worker claims no more jobs. If that lasts, restart it.", why)
+            else:
+                beat.ok()
+                log.warning("the main process of `%s` responds again", host.command)
+            for db_worker in self.database_workers:
+                db_worker.on_host_change()
 
     def _stuck(self, why: str) -> None:
         if self.failed_by is None:

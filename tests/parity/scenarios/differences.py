@@ -1,11 +1,18 @@
 """What ends differently on Rowlock, on purpose. django_differences.py has the rest."""
 
+import os
+import signal
 import time
 
 from celery import chord
 
 from parity.kit import note, noted, notes, outcome, scenario, start_worker, until
 from parity.program import app, celery
+from parity.scenarios import hangs
+from parity.scenarios.connections import store, write_lock
+from rowlock.errors import EnqueueBusy
+from rowlock.worker import this_process
+from support.kill import is_gone
 
 
 @scenario(0, on_rowlock="an error that names a replacement")
@@ -67,3 +74,34 @@ def a_task_that_was_lost_with_its_worker_fails():
     worker.kill()
     start_worker()
     return outcome(result) if app and until(result.ready, 120) else result.state
+
+
+@scenario("sent", on_rowlock="EnqueueBusy", sqlite=True)
+def delay_waits_only_briefly_for_sqlites_write_lock():
+    with write_lock():
+        try:
+            store.delay()
+        except EnqueueBusy:
+            return "EnqueueBusy"
+    return noted("stored") and "sent"
+
+
+@celery.task(acks_late=True)
+def export():
+    note(os.getpid())
+    return noted("go on")
+
+
+@scenario({"stopped": False, "starts": 1}, on_rowlock={"stopped": True, "starts": 2}, own_worker=True, server=True)
+def a_task_is_stopped_when_its_engine_stalls_for_a_lease():
+    worker, _ = hangs.start()
+    result, stopped = export.delay(), False
+    child = int(until(notes)[0])
+    if app:
+        [engine] = (each.name for each in app.workers.list() if each.running)
+        os.kill(pid := int(this_process.pid_of(engine)), signal.SIGSTOP)
+        stopped = until(lambda: is_gone(child)) and "has lost its lease" in worker.log
+        os.kill(pid, signal.SIGCONT)
+    note("go on")
+    assert outcome(result) is True
+    return {"stopped": stopped, "starts": len(notes()) - 1}

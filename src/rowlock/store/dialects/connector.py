@@ -45,6 +45,10 @@ class ConnectorHooks(ABC):
         Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
         """
 
+    def pinned_recipe(self, db: DialectContext) -> EngineRecipe | None:
+        """Return the sync recipe, with what it now takes from the working directory or the environment."""
+        return self.recipe(db, is_async=False)
+
     def allow_scripts(self, engine: Engine) -> None:  # noqa: B027 - optional hook
         """Let a request have several statements. Never call this for an engine whose connections user code gets."""
 

@@ -95,6 +95,7 @@ class Producer(Service):
         sure = self._expects_work and not self._limiter.is_failing
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
+        self._is_full |= not slots.resources.is_responding()
         if self._is_full or not sure:
             slots.share.withdraw()
         if self._is_full or slots.resources.draining:

@@ -11,6 +11,7 @@ from rowlock.store.workers import in_namespace, write_alive, write_end
 from rowlock.worker import liveness, this_process
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
+from rowlock.worker.resources import WorkerResources
 
 PAUSE_S, RETRY_S = 60.0, 15.0
 
@@ -29,11 +30,17 @@ class HeartbeatWriter(Service):
     """A service that writes a heartbeat every minute. `queues` has the slots of each queue."""
 
     def __init__(
-        self, db: Database, health: ServiceHealth, queues: Mapping[str, int], command: str | None, node: str | None
+        self,
+        db: Database,
+        health: ServiceHealth,
+        queues: Mapping[str, int],
+        command: str | None,
+        resources: WorkerResources,
     ) -> None:
         super().__init__(db, health)
         self._queues = queues
-        self._hosted = command, node
+        self._hosted = command, resources.node
+        self._is_responding = resources.is_responding
 
     async def work(self) -> float:
         """Write the heartbeat, and expire the leases of dead workers on this machine."""
@@ -46,9 +53,8 @@ class HeartbeatWriter(Service):
     async def _write(self) -> None:
         liveness.hold()
         pid_namespace = this_process.pid_namespace()
-        await self.query(
-            self.db.arun(write_alive, this_process.name(), VERSION, self._queues, pid_namespace, *self._hosted)
-        )
+        row = this_process.name(), VERSION, self._queues, pid_namespace, *self._hosted
+        await self.query(self.db.arun(write_alive, *row, hangs=not self._is_responding()))
         local_workers = await self.query(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
         if gone := [name for name in local_workers if liveness.is_dead(name)]:
             await self.query(self.db.arun(free, gone))

@@ -33,7 +33,7 @@ class LoopReport(TypedDict):
     working: bool
     """Whether the loop's last iteration succeeded and the next iteration isn't overdue."""
     stuck: bool
-    """Whether an iteration is overdue by five minutes, and hasn't failed either."""
+    """Whether an iteration is overdue by five minutes, and hasn't failed either. Or the worker's host hangs."""
 
 
 class CountersReport(TypedDict):
@@ -63,6 +63,8 @@ class Beat:
         self.error: str | None = None
         self.error_at: float | None = None
         self.failing = False
+        self.hangs = False
+        """Whether the loop is known to be stuck."""
         self.failures = 0
         # The first heartbeat can be late, too: the loop may hang in its first statement.
         self.late_after = time.monotonic() + within + GRACE_S
@@ -93,7 +95,7 @@ class Beat:
             "error_at": _iso(self.error_at),
             "failures": self.failures,
             "working": not self.failing and time.monotonic() <= self.late_after,
-            "stuck": time.monotonic() > self.late_after + STUCK_S,
+            "stuck": self.hangs or time.monotonic() > self.late_after + STUCK_S,
         }
 
 

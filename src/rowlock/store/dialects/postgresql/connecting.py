@@ -45,6 +45,21 @@ def recipe(url: URL, *, is_async: bool, pooler: bool) -> EngineRecipe | None:
     return EngineRecipe(url.set(drivername=f"postgresql+{driver}", query=query), {})
 
 
+def from_environment(url: URL) -> dict[str, str]:
+    """Return the options that libpq takes from the environment for this URL. An empty one selects its default."""
+    given = {*url.translate_connect_args(username="user", database="dbname"), *url.query}
+    if "service" in given or "PGSERVICE" in os.environ:  # its file comes before the environment
+        return {}
+    if any(":" in host for host in listed(url, "host")):
+        given.add("port")
+    names = ("host", "hostaddr", "port", "user", "password", "options", "sslcert", "sslkey", "sslrootcert")
+    options = {name: os.environ.get(f"PG{name.upper()}", "") for name in names}
+    options["dbname"] = os.environ.get("PGDATABASE", "")
+    if "PGSSLMODE" in os.environ:  # it can't be empty
+        options["sslmode"] = os.environ["PGSSLMODE"]
+    return {name: value for name, value in options.items() if name not in given}
+
+
 def _sync_driver(url: URL) -> str:
     for driver in ("psycopg2", "psycopg") if url.drivername.endswith("+psycopg2") else ("psycopg", "psycopg2"):
         if importlib.util.find_spec(driver):

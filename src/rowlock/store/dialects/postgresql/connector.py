@@ -82,6 +82,10 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)
 
+    def pinned_recipe(self, db: DialectContext) -> EngineRecipe | None:
+        recipe = self.recipe(db, is_async=False)
+        return recipe and recipe._replace(connect_args=connecting.from_environment(recipe.url))
+
     def detect_dialect(self, connection: Any) -> str:
         reported = startup_parameters(connection)
         if reported.cockroach:

@@ -38,6 +38,11 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         url = db.url.set(drivername="sqlite+aiosqlite" if is_async else "sqlite+pysqlite")
         return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
 
+    def pinned_recipe(self, db: DialectContext) -> EngineRecipe | None:
+        recipe, path = self.recipe(db, is_async=False), file.path_of(db.url)
+        absolute = str(db.url.database).replace(path, str(Path(path).absolute()), 1)
+        return recipe and recipe._replace(url=recipe.url.set(database=absolute))
+
     def detect_dialect(self, connection: Any) -> str:
         if sqlite3.sqlite_version_info < (3, 35):
             raise UnsupportedDatabase(

@@ -1,0 +1,21 @@
+"""Shared memory through which the engine and Celery's main process watch each other.
+
+A pipe wouldn't do. It blocks its sender when the other process hangs, and its messages are stale after a pause.
+"""
+
+from __future__ import annotations
+
+import mmap
+
+
+class Heartbeats:
+    """Values that both processes see, if this is created before the fork. Times are from `time.monotonic`."""
+
+    def __init__(self, slots: int) -> None:
+        values = memoryview(mmap.mmap(-1, 8 * (1 + 2 * slots))).cast("d")
+        self.main = values[:1]
+        """One value: when the main process last ran its loop. It is infinite while a task of the pool `solo` runs."""
+        self.lease_end = values[1 : 1 + slots]
+        """For each slot, when its task must stop. The engine writes it."""
+        self.received = values[1 + slots :]
+        """For each slot, 1 if the main process has received its task."""
