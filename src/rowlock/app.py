@@ -25,7 +25,7 @@ from rowlock.admin.queues import Queues
 from rowlock.admin.schema_failures import SchemaFailures
 from rowlock.admin.status import Status, status
 from rowlock.admin.workers import Workers
-from rowlock.connections import Async, Binding, Sync, async_connection, refuse_thread_pool, sync_connection
+from rowlock.connections import Async, Binding, Sync, async_connection, borrowing, refuse_thread_pool, sync_connection
 from rowlock.databases import Databases, configured, current_schema, of_call
 from rowlock.declare import checks
 from rowlock.declare.declarations import Declarations, groups_of
@@ -53,7 +53,7 @@ from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.job import AsyncDriverConnection, Call, ConfiguredJob, DriverConnection, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
 from rowlock.model.problems import MAX_WAIT
@@ -412,11 +412,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     # --- enqueueing ---------------------------------------------------------------------------------------
 
-    def bind(self, connection: Sync | Async) -> AbstractContextManager[None]:
+    def bind(self, connection: Sync | Async | DriverConnection | AsyncDriverConnection) -> AbstractContextManager[None]:
         """Let every enqueue in the `with` block join this connection or session. Blocks can be nested.
 
         Args:
-            connection: A SQLAlchemy Session, scoped_session or Connection, sync or async.
+            connection: As for `job.using`.
 
         Returns:
             A context manager.
@@ -452,7 +452,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             yield
 
     def enqueue_many(
-        self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
+        self, calls: Iterable[Call], *, connection: Sync | DriverConnection | None = None, detached: bool = False
     ) -> list[Enqueued]:
         """Store prepared calls of any jobs of one database, all or none. Every enqueue ends up here.
 
@@ -471,24 +471,28 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         if not (calls := list(calls)):
             if connection is not None:  # reject a wrong connection even if the list is empty
-                sync_connection(connection, who="enqueue_many")
+                with borrowing(connection) as given:
+                    sync_connection(given, who="enqueue_many")
             return []
         db, joined = self._target(calls, connection, detached)
-        caller = None if joined is None else sync_connection(joined, who=f"job {calls[0].job.name!r}")
-        return operate.run(db, self._write(db, calls, caller), caller, what="an enqueue", checks_database=False)
+        with borrowing(joined) as given:
+            caller = None if given is None else sync_connection(given, who=f"job {calls[0].job.name!r}")
+            return operate.run(db, self._write(db, calls, caller), caller, what="an enqueue", checks_database=False)
 
     async def aenqueue_many(
-        self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
+        self, calls: Iterable[Call], *, connection: Async | AsyncDriverConnection | None = None, detached: bool = False
     ) -> list[Enqueued]:
         """`enqueue_many` for async code, with the same arguments, result and errors."""
         if not (calls := list(calls)):
             if connection is not None:
-                await async_connection(connection, who="aenqueue_many")
+                with borrowing(connection) as given:
+                    await async_connection(given, who="aenqueue_many")
             return []
         db, joined = self._target(calls, connection, detached)
-        caller = None if joined is None else await async_connection(joined, who=f"job {calls[0].job.name!r}")
-        operation = self._write(db, calls, caller and caller.sync_connection)
-        return await operate.arun(db, operation, caller, what="an enqueue", checks_database=False)
+        with borrowing(joined) as given:
+            caller = None if given is None else await async_connection(given, who=f"job {calls[0].job.name!r}")
+            operation = self._write(db, calls, caller and caller.sync_connection)
+            return await operate.arun(db, operation, caller, what="an enqueue", checks_database=False)
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 

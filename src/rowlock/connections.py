@@ -10,13 +10,14 @@ from types import FrameType
 from typing import Any, TypeAlias, TypeVar
 
 from sqlalchemy.engine import Connection
-from sqlalchemy.exc import InvalidRequestError, UnboundExecutionError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError, UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
 from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse
 from rowlock.store import operation as operate
 from rowlock.store.database import Database
+from rowlock.store.dialects.drivers import driver_of
 from rowlock.store.driver_errors import inactive_transaction_error
 from rowlock.store.interrupts import cancellable
 from rowlock.store.operation import Operation
@@ -30,7 +31,8 @@ _SYNC: tuple[type[Any], ...] = (Session, scoped_session, Connection)
 _ASYNC: tuple[type[Any], ...] = (AsyncSession, async_scoped_session, AsyncConnection)
 _ACCEPTED = (
     "enqueue() takes a SQLAlchemy Session, scoped_session or Connection, and aenqueue() takes an AsyncSession, "
-    "async_scoped_session or AsyncConnection."
+    "async_scoped_session or AsyncConnection. Enqueues and signals, but no other calls, also take a connection of "
+    "psycopg, asyncpg, psycopg2, PyMySQL, mysqlclient or sqlite3."
 )
 _THREAD_POOLS = ("anyio.", "starlette.concurrency", "trio.", "concurrent.futures.")
 """Modules that run each call in a context of its own. Context variables that the call sets are lost."""
@@ -39,7 +41,7 @@ _THREAD_POOLS = ("anyio.", "starlette.concurrency", "trio.", "concurrent.futures
 class _Bound:
     """One `bind` block. Tasks started in it keep a reference after it exits, so they must check `ended`."""
 
-    def __init__(self, connection: Sync | Async, outer: _Bound | None) -> None:
+    def __init__(self, connection: object, outer: _Bound | None) -> None:
         self.connection = connection
         self.outer = outer
         self.ended = False
@@ -55,9 +57,9 @@ class Binding:
         self._variable: ContextVar[_Bound | None] = ContextVar("rowlock_bound", default=None)
 
     @contextmanager
-    def bind(self, connection: Sync | Async, who: str = "app.bind") -> Generator[None]:
+    def bind(self, connection: object, who: str = "app.bind") -> Generator[None]:
         """Bind a connection for the block. Raises ConnectionTypeError, TransactionMisuse."""
-        if not isinstance(connection, _SYNC + _ASYNC):
+        if not isinstance(connection, _SYNC + _ASYNC) and driver_of(connection) is None:
             raise _refused(connection, who)
         refuse_thread_pool(who, "join the transaction")
         outer = self._variable.get()
@@ -72,7 +74,7 @@ class Binding:
             if self._variable.get() is bound:
                 self._variable.set(outer)
 
-    def current(self) -> Sync | Async | None:
+    def current(self) -> object:
         """Return the innermost bound connection whose block has not ended."""
         bound = self._variable.get()
         while bound is not None and bound.ended:
@@ -120,6 +122,28 @@ def _entered_by_thread_pool(frame: FrameType | None) -> bool:
             by_call = True  # an explicit call, because a `with` statement doesn't name the method
         entering = code.co_name in ("__enter__", "enter_context") or bool(code.co_flags & inspect.CO_GENERATOR)
     return False
+
+
+def is_async(given: object) -> bool:
+    """Return whether only coroutines can use this session or connection."""
+    return isinstance(given, _ASYNC) or getattr(driver_of(given), "is_async", False)
+
+
+@contextmanager
+def borrowing(given: object) -> Generator[Any]:
+    """Yield a plain driver's connection as SQLAlchemy's, and raise the driver's own errors. Yield others as they are.
+
+    Only enqueues and signals can use it. Other operations need to know when a transaction ends, or how many rows an
+    UPDATE has matched.
+    """
+    if isinstance(given, Session | Connection | None) or (driver := driver_of(given)) is None:
+        yield given
+        return
+    try:
+        yield driver(given).borrow()
+    except DBAPIError as error:
+        orig: Any = error.orig
+        raise (orig.__cause__ if type(orig).__module__.startswith("sqlalchemy.") else orig) from None
 
 
 def sync_connection(given: Any, *, who: str) -> Connection:

@@ -186,8 +186,8 @@ async def test_a_non_connection_is_refused_in_one_line(
     async with async_engine() as aengine, aengine.connect() as aconn, AsyncSession(aengine) as asession:
         pooled = await aconn.get_raw_connection()
         with engine.connect() as conn, Session(engine) as session:
-            drivers = [conn.connection, conn.connection.dbapi_connection, conn.connection.cursor()]
-            wrong: list[Any] = [*drivers, pooled, pooled.driver_connection, engine, aengine, engine.pool, aengine.pool]
+            drivers = [conn.connection, conn.connection.cursor()]
+            wrong: list[Any] = [*drivers, pooled, engine, aengine, engine.pool, aengine.pool]
             for given in [*wrong, aconn, asession]:
                 for call in (lambda g: ping.using(g).enqueue(), lambda g: ping.enqueue_many([None], connection=g)):
                     with pytest.raises(TypeError, match="AsyncSession") as caught:

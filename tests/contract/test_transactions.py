@@ -160,8 +160,7 @@ async def test_an_unsupported_connection_type_lists_the_accepted_ones(
                 with pytest.raises(ConnectionTypeError, match="aenqueue"):
                     ping.using(wrong).enqueue()
         with engine.connect() as conn, Session(engine) as session:
-            raw = conn.connection.dbapi_connection
-            for wrong in (engine, engine.pool, raw, sessionmaker(engine), "postgresql://", object(), Session, 1):
+            for wrong in (engine, engine.pool, sessionmaker(engine), "postgresql://", object(), Session, 1):
                 with pytest.raises(TypeError, match="Session"):
                     ping.using(wrong).enqueue()
                 with pytest.raises(TypeError, match="AsyncSession"):

@@ -572,14 +572,6 @@ def test_other_connections_are_refused_with_the_list_of_what_is_accepted(news: N
     assert news.keys() == []
 
 
-def test_a_drivers_own_connection_is_refused(news: News) -> None:
-    # contract: E2
-    with news.engine.connect() as connection:
-        for given in (connection.connection, connection.connection.dbapi_connection):
-            with pytest.raises(ConnectionTypeError, match="as a connection"):
-                news.publish.using(given).enqueue(Publish(1))  # pyright: ignore[reportArgumentType]
-
-
 def test_a_closed_connection_is_refused(news: News) -> None:
     # contract: E2
     connection = news.engine.connect()

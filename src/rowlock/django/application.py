@@ -13,11 +13,10 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from django.utils.timezone import get_default_timezone_name
 from sqlalchemy import Connection
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from typing_extensions import override
 
 from rowlock.app import App
-from rowlock.connections import Async, Sync
+from rowlock.connections import is_async
 from rowlock.databases import Databases
 from rowlock.declare.group import JobGroup
 from rowlock.django import registry, results, session_watch
@@ -134,9 +133,7 @@ class DjangoApp(App):
     # --- enqueueing ---------------------------------------------------------------------------------------
 
     @override
-    def enqueue_many(
-        self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
-    ) -> list[Enqueued]:
+    def enqueue_many(self, calls: Iterable[Call], *, connection: Any = None, detached: bool = False) -> list[Enqueued]:
         calls = list(calls)
         db = self._database_to_join(calls, connection, detached) if self._binding.current() is None else None
         if db is None:
@@ -146,7 +143,7 @@ class DjangoApp(App):
 
     @override
     async def aenqueue_many(
-        self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
+        self, calls: Iterable[Call], *, connection: Any = None, detached: bool = False
     ) -> list[Enqueued]:
         calls = list(calls)
         # A transactional task and `with app.batch(…)` bind Django's connection.
@@ -158,7 +155,7 @@ class DjangoApp(App):
     @property
     def has_async_binding(self) -> bool:
         """Whether enqueues join a connection that only the event loop can use, as in `async with app.batch(…)`."""
-        return isinstance(self._binding.current(), AsyncConnection | AsyncSession)
+        return is_async(self._binding.current())
 
     def _database_to_join(self, calls: Sequence[Call], connection: object, detached: bool) -> DjangoDatabase | None:
         """Return the database if the calls belong on Django's connection, or None if the caller chose another."""

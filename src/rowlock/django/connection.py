@@ -10,28 +10,21 @@ import django.db
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.django.dialects import Vendor
+from rowlock.store.borrowed import Borrowed
 from rowlock.store.interrupts import is_interrupt
 
 
-class BorrowedConnection:
-    """A stand-in for a pooled SQLAlchemy connection. Only Django commits, rolls back and closes the real one."""
-
-    is_valid = is_detached = True
+class BorrowedConnection(Borrowed):
+    """Django's connection. Only Django commits, rolls back and closes it."""
 
     def __init__(self, wrapper: Any, vendor: Vendor) -> None:
+        super().__init__(wrapper.connection)
         self._wrapper = wrapper
-        self.dbapi_connection = self.driver_connection = wrapper.connection
-        self.info: dict[str, Any] = {}
         self._vendor = vendor
 
     def cursor(self) -> Any:
         """Return a driver cursor. It bypasses Django's query log, which would record payloads."""
         return self._vendor.cursor(self.driver_connection)
-
-    def _ignore(self, *_args: object, **_kwargs: object) -> None:
-        pass
-
-    commit = rollback = close = _ignore
 
     def invalidate(self, error: BaseException | None = None) -> None:
         """Let Django close a connection whose statement was interrupted. It finds other broken ones by itself."""
@@ -40,9 +33,6 @@ class BorrowedConnection:
                 self.driver_connection.close()
             with suppress(django.db.Error):
                 self._wrapper.close()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.driver_connection, name)
 
 
 @contextmanager

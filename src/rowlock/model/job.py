@@ -54,14 +54,33 @@ if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for an
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
     from sqlalchemy.orm import Session, scoped_session
 
-    SyncConnection: TypeAlias = Session | scoped_session[Any] | Connection
-    AnyAsyncConnection: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
+    SyncConnection: TypeAlias = "Session | scoped_session[Any] | Connection | DriverConnection"
+    AnyAsyncConnection: TypeAlias = "AsyncSession | async_scoped_session[Any] | AsyncConnection | AsyncDriverConnection"
 
 P = ParamSpec("P")
 In = TypeVar("In")
 First = TypeVar("First", contravariant=True)
 H = typing_extensions.TypeVar("H", covariant=True, default=Any)
 Out = TypeVar("Out")
+
+
+class DriverConnection(Protocol):
+    """A connection of psycopg, psycopg2, PyMySQL, mysqlclient or sqlite3."""
+
+    def commit(self) -> None:
+        """Commit the transaction. Rowlock never calls this."""
+
+
+class _AsyncConnection(Protocol):
+    def transaction(self) -> Any: ...
+
+
+class _PoolProxy(Protocol):
+    def __getattr__(self, attr: str, /) -> Any: ...
+
+
+AsyncDriverConnection: TypeAlias = _AsyncConnection | _PoolProxy
+"""A connection of asyncpg or its pool, or psycopg's `AsyncConnection`."""
 
 
 class ResultCodec(Protocol):
@@ -206,9 +225,9 @@ class ConfiguredJob(Generic[P, H]):
         """Return this job with options for the enqueue: `send_invoice.using(session, delay="5m").enqueue(7)`.
 
         Args:
-            connection: A SQLAlchemy Session, scoped_session or Connection; for `aenqueue` their async forms. The job is
-                written in its transaction. The default is the connection of `app.bind`, else a short transaction of
-                Rowlock's own.
+            connection: A SQLAlchemy Session, scoped_session or Connection; for `aenqueue` their async forms. Or a
+                connection of psycopg, asyncpg, psycopg2, PyMySQL, mysqlclient or sqlite3. The job is written in its
+                transaction. The default is the connection of `app.bind`, else a short transaction of Rowlock's own.
             detached: Ignore a bound connection.
             **options: `key`, `delay`, `run_at`, `debounce`, `debounce_max`, `expires`, `timeout`, `priority`, `queue`,
                 `lock`, `headers`, `batch` and `schema`. `EnqueueOptions` has their units and bounds. Each replaces

@@ -85,10 +85,11 @@ def _same_kind(conn: Connection, db: Database) -> bool:
 
 
 def _wrong_database_error(conn: Connection, db: Database) -> WrongDatabase:
+    url = conn.engine.url  # a plain driver's connection has no address
     return WrongDatabase(
-        f"The connection ({_address(conn.engine.url)}) leads to another database or schema than {db.name!r} "
-        f"({_address(db.url, db.schema)}), so nothing was written. To fix this, {db.wrong_database_advice}. If your "
-        f"sessions switch between schemas, set database.{db.name}.schema."
+        f"The connection ({_address(url) if url.database or url.host else url.drivername}) leads to another "
+        f"database or schema than {db.name!r} ({_address(db.url, db.schema)}), so nothing was written. To fix this, "
+        f"{db.wrong_database_advice}. If your sessions switch between schemas, set database.{db.name}.schema."
     )
 
 

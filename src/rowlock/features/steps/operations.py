@@ -122,13 +122,15 @@ class Steps:
         db, joined, operation = self._sending(job, options, key, *signal)
         if options.get("detached"):
             return operate.run(db, operation)
-        return connections.run(db, operation, joined, who=f"job {job.name!r}")
+        with connections.borrowing(joined) as given:
+            return connections.run(db, operation, given, who=f"job {job.name!r}")
 
     async def _asend(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int:
         db, joined, operation = self._sending(job, options, key, *signal)
         if options.get("detached"):
             return await operate.arun(db, operation)
-        return await connections.arun(db, operation, joined, who=f"job {job.name!r}")
+        with connections.borrowing(joined) as given:
+            return await connections.arun(db, operation, given, who=f"job {job.name!r}")
 
     def _sending(
         self,

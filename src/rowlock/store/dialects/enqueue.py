@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
+from rowlock.store.borrowed import Borrowed
 from rowlock.store.types import (
     DialectContext,
     Found,
@@ -118,6 +119,8 @@ class EnqueueHooks(ABC):
 def driver_autocommits(conn: Connection) -> bool:
     """Return whether the driver's connection is in autocommit mode."""
     raw: Any = conn.connection.dbapi_connection
+    if isinstance(raw, Borrowed):
+        return raw.autocommit
     if hasattr(conn.dialect, "detect_autocommit_setting"):  # since SQLAlchemy 2.0.43
         return conn.dialect.detect_autocommit_setting(raw)
     if conn.dialect.name == "sqlite":

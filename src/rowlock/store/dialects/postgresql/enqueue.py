@@ -80,7 +80,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return [KeyedJob(row.key, row.id, row.state) for row in rows]
 
     def reads_snapshot(self, conn: Connection) -> bool:
-        return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
+        return conn.exec_driver_sql("SHOW transaction_isolation").scalar_one() in {"repeatable read", "serializable"}
 
     def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
         return KeyLocks(conn, job, keys, installation_id(self.dialect, db), self.forward_timeout).reserve_free()

@@ -1,0 +1,31 @@
+"""Present a driver's open connection to SQLAlchemy, so that the store's functions can run on it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class Borrowed:
+    """A stand-in for a pooled SQLAlchemy connection. Only the owner of the real one commits and rolls back.
+
+    A subclass adds `cursor()`, and `invalidate(error)`, which SQLAlchemy calls after a disconnect or an interrupt.
+    """
+
+    is_valid = is_detached = True
+
+    def __init__(self, raw: Any) -> None:
+        self.driver_connection = raw
+        self.info: dict[str, Any] = {}
+
+    @property
+    def dbapi_connection(self) -> Any:
+        """The connection on which SQLAlchemy's dialect reads settings."""
+        return self.driver_connection
+
+    def _ignore(self, *_args: object, **_kwargs: object) -> None:
+        pass
+
+    commit = rollback = close = _ignore
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.driver_connection, name)

@@ -1,0 +1,257 @@
+"""Borrow a caller's connection of a plain driver. Its cursor class, row factory and type codecs are bypassed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from functools import cache
+from importlib import import_module
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, create_engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.util import await_only
+from typing_extensions import override
+
+from rowlock.errors import ConnectionTypeError
+from rowlock.store.borrowed import Borrowed
+from rowlock.store.interrupts import is_interrupt
+
+Rows = tuple[Any, Iterable[Any], int, Any]
+"""A cursor's `description`, rows, `rowcount` and `lastrowid`."""
+_INFO: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+"""What earlier calls have found out about a connection, such as its installation id."""
+
+
+class _Cursor:
+    """A DBAPI cursor for a connection whose `run(sql, params)` returns the whole result."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+
+    def execute(self, *statement: Any) -> None:
+        self.description, rows, self.rowcount, self.lastrowid = self.connection.run(*statement)
+        self._rows = iter(rows)
+
+    def executemany(self, sql: str, many: Iterable[Any]) -> None:
+        self.description, self.rowcount = None, sum(self.connection.run(sql, params)[2] for params in many)
+
+    def fetchone(self) -> Any:
+        return next(self._rows, None)
+
+    def fetchall(self) -> list[Any]:
+        return list(self._rows)
+
+    def close(self) -> None:
+        pass
+
+    async def _async_soft_close(self) -> None:
+        """Do nothing. SQLAlchemy calls this on the cursors of async engines."""
+
+
+class Driver(Borrowed):
+    """A borrowed connection of a plain driver. Its `autocommit` is False while a transaction is open."""
+
+    scheme: str
+    is_async = False
+    notices = ()  # SQLAlchemy would empty psycopg2's list
+
+    @property
+    @override
+    def dbapi_connection(self) -> Any:
+        return self
+
+    def borrow(self) -> Connection | AsyncConnection:
+        """Return the SQLAlchemy connection for one call."""
+        with suppress(TypeError):  # sqlite3 allows no weak references
+            self.info = _INFO.setdefault(self.driver_connection, self.info)
+        conn = Connection(_engine(self.scheme), self.dbapi_connection)
+        return AsyncConnection(AsyncEngine(conn.engine), conn) if self.is_async else conn
+
+    def cursor(self) -> _Cursor:
+        """Return a cursor for Rowlock's statements."""
+        return _Cursor(self)
+
+    def invalidate(self, error: BaseException | None = None) -> None:
+        """Close the connection after an interrupt, so that half an enqueue can't be committed."""
+        if error is not None and is_interrupt(error):
+            with suppress(Exception):  # it may be closed already
+                self.driver_connection.close()
+
+    def _fetch(self, cursor: Any, *statement: Any, **attributes: Any) -> Rows:
+        """Run a statement on a DBAPI cursor, while the connection has these attributes."""
+        raw = self.driver_connection
+        before = {name: getattr(raw, name) for name in attributes}
+        try:
+            for name, value in attributes.items():
+                setattr(raw, name, value)
+            with closing(cursor):
+                cursor.execute(*statement)
+                rows = cursor.fetchall() if cursor.description else ()
+                return cursor.description, rows, cursor.rowcount, getattr(cursor, "lastrowid", None)
+        finally:
+            for name, value in before.items():
+                setattr(raw, name, value)
+
+
+class _Sqlite(Driver):
+    scheme = "sqlite+pysqlite"
+
+    @property
+    def autocommit(self) -> bool:
+        raw = self.driver_connection
+        return not raw.in_transaction and (raw.isolation_level is None or getattr(raw, "autocommit", None) is True)
+
+    def run(self, *statement: Any) -> Rows:
+        cursor = self.driver_connection.cursor()
+        cursor.row_factory = None
+        return self._fetch(cursor, *statement, text_factory=str)
+
+
+class _PyMySQL(Driver):
+    package, decoders = "pymysql", "decoders"
+
+    def __init__(self, raw: Any) -> None:
+        super().__init__(raw)
+        self.scheme = f"{'mariadb' if 'MariaDB' in raw.get_server_info() else 'mysql'}+{self.package.lower()}"
+
+    @property
+    def autocommit(self) -> bool:
+        if not self.driver_connection.get_autocommit():
+            return False
+        self.run("SAVEPOINT rowlock_probe")  # mysqlclient can't tell whether the caller has sent BEGIN
+        try:
+            self.run("RELEASE SAVEPOINT rowlock_probe")
+        except self.driver_connection.Error as error:
+            if error.args[0] != 1305:  # "SAVEPOINT does not exist"
+                raise
+            return True
+        return False
+
+    def run(self, *statement: Any) -> Rows:
+        raw, usual = self.driver_connection, import_module(f"{self.package}.converters").conversions
+        decoders = getattr(raw, self.decoders) | {kind: usual[kind] for kind in (3, 8, 12)}  # INT, BIGINT, DATETIME
+        cursor = raw.cursor(import_module(f"{self.package}.cursors").Cursor)
+        return self._fetch(cursor, *statement, **{self.decoders: decoders})
+
+
+class _MySQLClient(_PyMySQL):
+    package, decoders = "MySQLdb", "converter"
+
+
+class _Psycopg2(Driver):
+    scheme = "postgresql+psycopg2"
+
+    @property
+    def autocommit(self) -> bool:
+        raw = self.driver_connection
+        return raw.autocommit and raw.info.transaction_status == 0  # libpq's IDLE
+
+    def run(self, *statement: Any) -> Rows:
+        extensions = import_module("psycopg2.extensions")
+        cursor = self.driver_connection.cursor(cursor_factory=extensions.cursor)
+        extensions.register_type(extensions.PYDATETIMETZ, cursor)
+        return self._fetch(cursor, *statement)
+
+
+class _Psycopg(_Psycopg2):
+    scheme = "postgresql+psycopg"
+
+    def run(self, *statement: Any) -> Rows:
+        return self._fetch(self._plain_cursor("Cursor"), *statement)
+
+    def _plain_cursor(self, name: str) -> Any:
+        if self.driver_connection.pgconn.pipeline_status:
+            raise ConnectionTypeError(
+                "The connection is in pipeline mode, but Rowlock needs each result at once. Enqueue before or after "
+                "the pipeline, in the same transaction."
+            )
+        return _psycopg_cursor(name)(self.driver_connection, row_factory=import_module("psycopg.rows").tuple_row)
+
+
+class _AsyncPsycopg(_Psycopg):
+    scheme, is_async = "postgresql+psycopg_async", True
+
+    def run(self, *statement: Any) -> Rows:
+        cursor = await_only(self._plain_cursor("AsyncCursor").execute(*statement))
+        return cursor.description, await_only(cursor.fetchall()) if cursor.description else (), cursor.rowcount, None
+
+    def invalidate(self, error: BaseException | None = None) -> None:
+        if error is not None and is_interrupt(error):
+            self.driver_connection.pgconn.finish()
+
+
+@cache
+def _psycopg_cursor(name: str) -> Any:
+    psycopg = import_module("psycopg")
+    base: Any = getattr(psycopg, name)
+
+    class Plain(base):
+        adapters = psycopg.adapters
+
+        def execute(self, *statement: Any) -> Any:
+            return base.execute(self, *statement, prepare=False)  # the connection may lead through a pooler
+
+    return Plain
+
+
+class _Asyncpg(Driver):
+    scheme, is_async = "postgresql+asyncpg", True
+
+    def __init__(self, raw: Any) -> None:
+        self.autocommit = not raw.is_in_transaction()  # a pool's proxy raises if it was released
+        self._connection = getattr(raw, "_con", raw)  # SQLAlchemy's dialect reads this name
+        super().__init__(self._connection)
+
+    def run(self, sql: str, params: Any = ()) -> Rows:
+        raw, asyncpg = self.driver_connection, import_module("asyncpg")
+        plain = {"ignore_custom_codec": True, "record_class": asyncpg.Record}  # no public method takes the first
+        try:
+            raw._check_open()  # noqa: SLF001
+            with raw._stmt_exclusive_section:  # noqa: SLF001
+                columns = await_only(raw._get_statement(sql, None, **plain))._get_attributes()  # noqa: SLF001
+            rows, status, _ = await_only(raw._execute(sql, params, 0, None, return_status=True, **plain))  # noqa: SLF001
+        except (asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+            wrapped: Any = _engine(self.scheme).dialect.loaded_dbapi.Error(str(error))
+            wrapped.sqlstate = getattr(error, "sqlstate", None)
+            raise wrapped from error
+        count = status.rpartition(b" ")[2]
+        description = [(column.name, column.type.oid) for column in columns]
+        return description or None, map(tuple, rows), int(count) if count.isdigit() else -1, None
+
+    def invalidate(self, error: BaseException | None = None) -> None:
+        """Fail the caller's transaction, or end Rowlock's. After a close, asyncpg would hide the cancellation."""
+        if error is not None and is_interrupt(error):
+            try:
+                with suppress(import_module("asyncpg").PostgresError):
+                    await_only(self.driver_connection.execute("ROLLBACK" if self.autocommit else "SELECT 1 / 0"))
+            except BaseException:  # noqa: BLE001 - the interrupt is raised anyway
+                self.driver_connection.terminate()
+
+
+_DRIVERS: dict[tuple[str, str], type[Driver]] = {
+    ("sqlite3", "Connection"): _Sqlite,
+    ("pymysql", "Connection"): _PyMySQL,
+    ("MySQLdb", "Connection"): _MySQLClient,
+    ("psycopg2", "connection"): _Psycopg2,
+    ("psycopg", "Connection"): _Psycopg,
+    ("psycopg", "AsyncConnection"): _AsyncPsycopg,
+    ("asyncpg", "Connection"): _Asyncpg,
+    ("asyncpg", "PoolConnectionProxy"): _Asyncpg,
+}
+
+
+def driver_of(connection: object) -> type[Driver] | None:
+    """Return the class that borrows this connection, or None if it isn't a supported driver's. Imports no driver."""
+    names = ((base.__module__.partition(".")[0], base.__name__) for base in connection.__class__.__mro__)
+    return next((_DRIVERS[name] for name in names if name in _DRIVERS), None)
+
+
+@cache
+def _engine(scheme: str) -> Engine:
+    """Return an engine that never connects."""
+    engine = create_engine(f"{scheme}://", hide_parameters=True)
+    if engine.name == "mysql":
+        engine.dialect.server_version_info = (8, 0, 19)  # decides how SQLAlchemy reads the isolation level
+    return engine

@@ -1,0 +1,392 @@
+"""Enqueues and signals join the transaction of a plain driver's connection, and leave it as it was (E2)."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import os
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+import psycopg
+import psycopg2
+import psycopg2.extras
+import pytest
+import sqlalchemy as sa
+from psycopg.rows import dict_row
+from psycopg.types.json import JsonbDumper
+from psycopg.types.string import TextLoader
+
+from rowlock import App, JobGroup, Signal
+from rowlock.errors import ConnectionTypeError, EnqueueBusy, TransactionConflict, WrongDatabase
+from support.databases import Database, SQLite, make_database
+from support.pooler import found, pooled
+from support.waiting import wait_until_async
+
+pytestmark = pytest.mark.rest
+
+APPROVAL = Signal[str]("approval")
+TEXT = "é 😀 100% :name $1 ?"
+POSTGRESQL = ["psycopg", "psycopg-async", "psycopg2", "asyncpg", "asyncpg-pool"]
+POOLED = ["psycopg-pgbouncer", "psycopg-async-pgbouncer", "asyncpg-pgbouncer"]
+MYSQL = ["pymysql", "MySQLdb"]
+
+
+def drivers(**names: list[str]) -> Any:
+    return pytest.mark.parametrize(
+        ("dialect", "driver"), [(dialect, name) for dialect, of in names.items() for name in of]
+    )
+
+
+EACH = drivers(sqlite=["sqlite3"], postgresql=POSTGRESQL + POOLED, mariadb=MYSQL, mysql=MYSQL)
+ON_POSTGRESQL = drivers(postgresql=POSTGRESQL)
+
+
+async def done(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+class Caller:
+    """An application's connection, with unusual rows and codecs. Its methods hide whether the driver is async."""
+
+    def __init__(self, raw: Any, driver: str) -> None:
+        self.raw, self.is_asyncpg, self.is_async = raw, "asyncpg" in driver, "async" in driver
+
+    async def sql(self, statement: str) -> Any:
+        if self.is_asyncpg:
+            return await self.raw.fetchrow(statement)
+        cursor = self.raw.cursor()
+        await done(cursor.execute(statement))
+        rows = await done(cursor.fetchall()) if cursor.description else [None]
+        await done(cursor.close())
+        return rows[0]
+
+    async def call(self, owner: Any, method: str, *args: Any, **options: Any) -> Any:
+        return await done(getattr(owner, f"a{method}" if self.is_async else method)(*args, **options))
+
+    async def enqueue(self, job: Any, **options: Any) -> Any:
+        return await self.call(job.using(self.raw, **options), "enqueue", TEXT)
+
+    async def begin(self) -> None:
+        if self.is_asyncpg or self.autocommits:
+            await self.sql("BEGIN")
+
+    async def end(self, how: str) -> None:
+        await (self.sql(how) if self.is_asyncpg or self.autocommits else done(getattr(self.raw, how)()))
+
+    @property
+    def autocommits(self) -> bool:
+        if isinstance(self.raw, sqlite3.Connection):
+            return self.raw.isolation_level is None
+        return self.is_asyncpg or getattr(self.raw, "get_autocommit", lambda: self.raw.autocommit)()
+
+    async def habits(self) -> Any:
+        """Return what the application's own statements get."""
+        time = "CAST('2020-01-01 00:00:00' AS {})".format("datetime" if hasattr(self.raw, "ping") else "timestamptz")
+        row = await self.sql(f"SELECT 'text' AS a, {'1' if isinstance(self.raw, sqlite3.Connection) else time} AS b")
+        return type(row), dict(row), self.autocommits
+
+
+class Record(asyncpg.Record):
+    def __iter__(self) -> Any:
+        return iter(self.keys())
+
+
+async def time_as_text(raw: Any) -> None:
+    await raw.set_type_codec("timestamptz", schema="pg_catalog", encoder=str.strip, decoder=str)
+
+
+@asynccontextmanager
+async def connect(driver: str, url: sa.URL, *, autocommit: bool = False) -> AsyncIterator[Caller]:
+    dsn, is_pooled = url.set(drivername="postgresql").render_as_string(hide_password=False), "pgbouncer" in driver
+    if driver == "asyncpg-pool":
+        pool = asyncpg.create_pool(dsn, min_size=1, max_size=1, record_class=Record, init=time_as_text)
+        async with pool, pool.acquire() as raw:
+            yield Caller(raw, driver)
+        return
+    if driver.startswith("asyncpg"):
+        raw = await asyncpg.connect(dsn, record_class=Record, statement_cache_size=0 if is_pooled else 100)
+        await time_as_text(raw)
+    elif driver == "psycopg2":
+        raw = psycopg2.connect(dsn, cursor_factory=psycopg2.extras.RealDictCursor)
+        raw.autocommit = autocommit
+        psycopg2.extensions.register_type(psycopg2.extensions.new_type((1184,), "TIME", lambda text, _: text), raw)
+    elif driver.startswith("psycopg"):
+        is_async = "async" in driver
+        kind: Any = psycopg.AsyncConnection if is_async else psycopg.Connection
+        cursor = psycopg.AsyncRawCursor if is_async else psycopg.RawCursor
+        options = {"prepare_threshold": None} if is_pooled else {}
+        raw = await done(
+            kind.connect(dsn, autocommit=autocommit, row_factory=dict_row, cursor_factory=cursor, **options)
+        )
+        raw.adapters.register_loader("timestamptz", TextLoader)
+        raw.adapters.register_dumper(list, JsonbDumper)
+    elif driver == "sqlite3":
+        raw = sqlite3.connect(str(url.database), isolation_level=None if autocommit else "DEFERRED")
+        raw.row_factory = lambda cursor, row: {
+            each[0]: value for each, value in zip(cursor.description, row, strict=True)
+        }
+        raw.text_factory = bytes
+    else:
+        module = pytest.importorskip(driver)
+        engine = sa.create_engine(url.set(drivername=f"mysql+{driver.lower()}"))
+        options = engine.dialect.create_connect_args(engine.url)[1]
+        del options["client_flag"]  # SQLAlchemy's FOUND_ROWS
+        codecs = dict(pytest.importorskip(f"{driver}.converters").conversions)
+        del codecs[12]  # DATETIME
+        cursor = pytest.importorskip(f"{driver}.cursors").SSDictCursor
+        raw = module.connect(**options, autocommit=autocommit, cursorclass=cursor, conv=codecs)
+    try:
+        yield Caller(raw, driver)
+    finally:
+        await done(raw.close())
+
+
+@pytest.fixture
+def url(driver: str, database: Database, app: App) -> Iterator[sa.URL]:
+    """The address to which the caller connects."""
+    if driver not in POOLED:
+        yield database.sync_url
+        return
+    if found() is None:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("NOT TESTED: apt-get install pgbouncer")
+    with pooled(database) as through:
+        yield sa.make_url(through)
+        app.close()
+
+
+@pytest.fixture
+def send(jobs: JobGroup) -> Any:
+    @jobs.job(max_attempts=1, timeout=30, name="send", dedupe_for="1h")
+    def send(text: str) -> None: ...
+
+    return send
+
+
+@pytest.fixture
+def app(app_factory: Callable[..., App], jobs: JobGroup, send: Any, ping: Any, database: Database) -> App:
+    app = app_factory(jobs)
+    with database.connect() as conn:
+        conn.exec_driver_sql("CREATE TABLE business (n integer)")
+    return app
+
+
+@pytest.fixture
+def caller(driver: str, url: sa.URL, app: App) -> Callable[..., Any]:
+    @asynccontextmanager
+    async def caller(**options: Any) -> AsyncIterator[Caller]:
+        try:
+            async with connect(driver, url, **options) as connected:
+                yield connected
+        finally:
+            await app.aclose()
+
+    return caller
+
+
+def committed(database: Database) -> list[int]:
+    with database.connect() as conn:
+        tables = ("business", "rowlock_job", "rowlock_signal")
+        return [conn.exec_driver_sql(f"SELECT count(*) FROM {table}").scalar_one() for table in tables]
+
+
+@EACH
+@pytest.mark.parametrize("autocommit", [False, True], ids=["implicit", "begin"])
+async def test_jobs_and_signals_commit_and_roll_back_with_the_callers_rows(
+    app: App, send: Any, ping: Any, caller: Any, database: Database, autocommit: bool
+) -> None:
+    # contract: E2 E4 U8
+    soon = datetime.now(UTC) + timedelta(hours=1)
+    async with caller(autocommit=autocommit) as own:
+        before = await own.habits()
+        for end, expected in (("rollback", [0, 0, 0]), ("commit", [1, 11, 1])):
+            await own.begin()
+            await own.enqueue(send)
+            await own.sql("INSERT INTO business VALUES (1)")
+            keyed, again = await own.enqueue(send, key=TEXT), await own.enqueue(send, key=TEXT)
+            assert (keyed.created, again.created, again.id) == (True, False, keyed.id)
+            timed = await own.enqueue(send, run_at=soon, expires="2h", lock="one")
+            await own.enqueue(send, key="debounced", debounce=60)
+            calls = [ping.prepare(), ping.prepare(), *(send.using(key=key).prepare(TEXT) for key in ("a", "b", TEXT))]
+            many = await own.call(app, "enqueue_many", calls, connection=own.raw)
+            assert [each.created for each in many] == [True, True, True, True, False]
+            with app.bind(own.raw):
+                await own.call(ping, "enqueue_many", [None] * 3)
+                assert await own.call(send.using(key=TEXT), "signal", APPROVAL, TEXT, dedupe="once") == keyed.id
+            await own.sql("SAVEPOINT part")
+            await own.enqueue(send)
+            await own.sql("ROLLBACK TO SAVEPOINT part")
+            assert await own.habits() == before
+            assert committed(database) == [0, 0, 0]
+            await own.end(end)
+            assert committed(database) == expected
+        stored = app.jobs.get(timed.id)
+        assert stored.run_at == soon
+        with database.connect() as conn:
+            payload = conn.exec_driver_sql(f"SELECT payload FROM rowlock_job WHERE id = {timed.id}").scalar_one()
+        assert json.loads(payload) == {"text": TEXT}
+        assert abs(stored.expires_at - soon - timedelta(hours=1)) < timedelta(minutes=5)
+        assert [app.jobs.get(each.id).key for each in many] == [None, None, "a", "b", TEXT]
+
+
+@EACH
+async def test_without_a_transaction_an_enqueue_commits_at_once(
+    app: App, send: Any, ping: Any, caller: Any, database: Database
+) -> None:
+    # contract: E2
+    async with caller(autocommit=True) as own:
+        for _ in range(8):  # psycopg would prepare a statement after five times
+            await own.enqueue(send)
+        await own.enqueue(send, key="k")
+        await own.call(ping, "enqueue_many", [ping.using(key=key).prepare() for key in "ab"], connection=own.raw)
+        await own.call(send.using(own.raw, key="k"), "signal", APPROVAL, TEXT)
+        await own.sql("INSERT INTO business VALUES (1)")  # no transaction was left open
+        assert committed(database) == [1, 11, 1]
+
+
+@drivers(sqlite=["sqlite3"], postgresql=POSTGRESQL, mariadb=MYSQL, mysql=MYSQL)
+async def test_another_database_is_refused(
+    app: App, send: Any, driver: str, dialect: str, database: Database, tmp_path: Path
+) -> None:
+    # contract: E3
+    other = SQLite(tmp_path / "other.db") if database.server is None else make_database(database.server, dialect)
+    id = send.enqueue(TEXT).id
+    try:
+        for has_tables in (False, True):
+            if has_tables:
+                with closing(App(other.url)) as installed:
+                    installed.migrate()
+            async with connect(driver, other.sync_url) as own:
+                await own.begin()
+                for _ in range(2):
+                    with pytest.raises(WrongDatabase):
+                        await own.enqueue(send)
+                with pytest.raises(WrongDatabase):
+                    await own.call(send.using(own.raw), "signal", APPROVAL, TEXT, id=id)
+                await own.habits()  # the transaction is still usable
+                await own.end("commit")
+        with other.connect() as conn:
+            assert conn.exec_driver_sql("SELECT count(*) FROM rowlock_job").scalar_one() == 0
+    finally:
+        await app.aclose()
+        other.clear()
+
+
+@drivers(postgresql=POSTGRESQL, mariadb=MYSQL, mysql=MYSQL)
+async def test_a_session_that_switches_to_other_tables_is_refused(send: Any, caller: Any, dialect: str) -> None:
+    # contract: E3
+    async with caller() as own:
+        await own.begin()
+        await own.enqueue(send)
+        await own.sql("SET search_path = nowhere" if dialect == "postgresql" else "USE information_schema")
+        with pytest.raises(WrongDatabase):
+            await own.enqueue(send)
+        await own.end("rollback")
+
+
+@drivers(postgresql=POSTGRESQL + POOLED, mariadb=MYSQL, mysql=MYSQL)
+async def test_a_busy_key_leaves_the_transaction_usable(
+    app: App, send: Any, caller: Any, engine: sa.Engine, database: Database
+) -> None:
+    # contract: E4
+    app.databases["default"].wait_ms = 100
+    async with caller(autocommit=True) as own:
+        with engine.connect() as holder:
+            send.using(holder, key="k").enqueue(TEXT)
+            await own.begin()
+            await own.sql("INSERT INTO business VALUES (1)")
+            with pytest.raises(EnqueueBusy):
+                await own.enqueue(send, key="k")
+        app.databases["default"].wait_ms = 20_000
+        assert (await own.enqueue(send, key="k")).created
+        await own.end("commit")
+    engine.dispose()
+    assert committed(database) == [1, 1, 0]
+
+
+@ON_POSTGRESQL
+async def test_errors_are_rowlocks_or_the_drivers_own(send: Any, caller: Any) -> None:
+    # contract: E2 Z1
+    async with caller() as own:
+        await own.begin()
+        await own.sql("SET TRANSACTION READ ONLY")
+        errors = psycopg.errors.ReadOnlySqlTransaction, psycopg2.errors.ReadOnlySqlTransaction
+        with pytest.raises((*errors, asyncpg.ReadOnlySQLTransactionError)):
+            await own.enqueue(send)
+        with pytest.raises(TransactionConflict):
+            await own.enqueue(send)
+        await own.end("rollback")
+        assert (await own.enqueue(send)).created
+    with pytest.raises((psycopg.Error, psycopg2.Error, asyncpg.InterfaceError), match=r"closed|released"):
+        await own.enqueue(send)
+
+
+@drivers(sqlite=["sqlite3"], postgresql=["psycopg", "psycopg-async", "asyncpg-pool"])
+async def test_other_calls_are_refused(app: App, send: Any, ping: Any, caller: Any, database: Database) -> None:
+    # contract: E2 Z1
+    async with caller() as own:
+        with pytest.raises(ConnectionTypeError, match="but no other calls"):
+            await own.call(app.jobs, "cancel", 1, connection=own.raw)
+        with app.bind(own.raw), pytest.raises(ConnectionTypeError), app.batch(then=ping):
+            pass
+        with pytest.raises(ConnectionTypeError, match="aenqueue" if own.is_async else "block the event loop"):
+            await done(getattr(ping.using(own.raw), "enqueue" if own.is_async else "aenqueue")())
+    assert committed(database) == [0, 0, 0]
+
+
+@drivers(postgresql=["psycopg"])
+async def test_pipeline_mode_is_refused(send: Any, caller: Any) -> None:
+    # contract: E2 Z1
+    async with caller() as own:
+        with own.raw.pipeline(), pytest.raises(ConnectionTypeError, match="pipeline"):
+            await own.enqueue(send)
+        assert (await own.enqueue(send)).created
+
+
+@drivers(postgresql=["psycopg-async", "asyncpg", "asyncpg-pool"])
+async def test_a_cancelled_enqueue_raises_the_cancellation_and_commits_nothing(
+    app: App, send: Any, ping: Any, caller: Any, database: Database, engine: sa.Engine
+) -> None:
+    # contract: E2
+    async with caller() as own:
+
+        async def request() -> None:
+            async with own.raw.transaction():
+                await own.sql("INSERT INTO business VALUES (1)")
+                try:
+                    await own.enqueue(send, key="k", debounce=60)
+                except asyncio.CancelledError:
+                    cancelled.append(True)  # and the block tries to commit
+
+        cancelled: list[bool] = []
+        with engine.connect() as holder:
+            holder.exec_driver_sql("LOCK TABLE rowlock_debounce IN EXCLUSIVE MODE")
+            task = asyncio.create_task(request())
+            await wait_until_async(database.waiting)
+            task.cancel()
+            await task
+        assert cancelled
+        if own.is_asyncpg:
+            await own.habits()
+    assert committed(database) == [0, 0, 0]
+
+
+@drivers(postgresql=["psycopg", "asyncpg"], mariadb=["pymysql"])
+async def test_the_tables_can_be_in_a_schema(
+    app_factory: Callable[..., App], jobs: JobGroup, send: Any, driver: str, database: Database
+) -> None:
+    # contract: E3
+    schema = "jobs" if database.dialect == "postgresql" else database.parsed.database
+    app = app_factory(jobs, settings={"database": {"default": {"url": database.url, "schema": schema}}})
+    async with connect(driver, database.sync_url) as own:
+        await own.begin()
+        id = (await own.enqueue(send, key="k")).id
+        await own.end("commit")
+    assert app.jobs.get(id).key == "k"
+    await app.aclose()
