@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from rowlock import App, Context, JobGroup, Published, Signal
-from rowlock.errors import SignalTimeout
+from rowlock.errors import ArgumentError, SignalTimeout
 from rowlock.testing import TestApp
 from support.cli import commands
 from support.visitor import EVE, Visitor, by_name
@@ -111,3 +113,42 @@ def test_the_page_of_a_job_shows_its_state_and_sends_a_signal(
         t.drain()
         assert "divide failed" in eve.text(path)
         assert "it stopped in step 'divide'" in cli("jobs", "show", str(id)).out
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_reader_waits_until_a_published_value_meets_its_condition(
+    app_factory: Callable[..., App], jobs: JobGroup, is_async: bool
+) -> None:  # contract: U17
+    stage, seen = Published[str]("stage"), []
+
+    @jobs.job(name="order", max_attempts=1, timeout=30)
+    def order(ctx: Context) -> None:
+        ctx.publish("opened", stage, "open")
+        ctx.wait_signal("reviewed", review, timeout="3d")
+        ctx.publish("paid", stage, "paid")
+
+    def is_paid(value: str) -> bool:
+        if not seen:  # only now, so that the reader must poll again
+            order.signal(review, 1, id=id)
+        seen.append(value)
+        return value == "paid"
+
+    async def aread(**options: Any) -> str | None:
+        try:
+            return await order.apublished(stage, id=id, **options)
+        finally:
+            await app.aclose()
+
+    def read(**options: Any) -> str | None:
+        return asyncio.run(aread(**options)) if is_async else order.published(stage, id=id, **options)
+
+    app = app_factory(jobs)
+    id = order.enqueue().id
+    with app.worker_thread():
+        assert order.published(stage, id=id, timeout=60) == "open"
+        assert order.published(stage, id=id, until="paid".__eq__, timeout=0.05) is None
+        found = order.published(stage, id=id, until=is_paid, timeout=60)
+    assert (seen[0], found, read(until="paid".__eq__)) == ("open", "paid", "paid")
+    assert read(until="shipped".__eq__, timeout="1h") is None  # the job has ended
+    with pytest.raises(ArgumentError):
+        read(until=aread)

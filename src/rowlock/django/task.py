@@ -13,7 +13,7 @@ from rowlock.django import compat
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import Call
-from rowlock.model.steps import Published, Signal
+from rowlock.model.steps import Published, Signal, Until
 from rowlock.model.validation import did_you_mean
 
 # The excluded options have Django equivalents, such as `queue_name`, or don't apply to untyped arguments.
@@ -80,19 +80,21 @@ class Task(_BaseTask):
         """`signal` for async code, with the same arguments, result and errors."""
         return await sync_to_async(self.signal)(signal, value, id=id, dedupe=dedupe)
 
-    def published(self, published: Published[T], *, id: int | str | None = None, timeout: Duration = 0) -> T | None:
+    def published(
+        self, published: Published[T], *, id: int | str | None = None, until: Until[T] = None, timeout: Duration = 0
+    ) -> T | None:
         """Return the latest value from a task's `ctx.publish`: `checkout.using(key="cart:7").published(status)`.
 
         Arguments, result and errors are those of `job.published`, and `id` can also be the id of a `TaskResult`.
         """
-        return self.get_backend().receiver(self).published(published, id=id, timeout=timeout)
+        return self.get_backend().receiver(self).published(published, id=id, until=until, timeout=timeout)
 
     async def apublished(
-        self, published: Published[T], *, id: int | str | None = None, timeout: Duration = 0
+        self, published: Published[T], *, id: int | str | None = None, until: Until[T] = None, timeout: Duration = 0
     ) -> T | None:
         """`published` for async code, with the same arguments, result and errors."""
         job = await sync_to_async(self.get_backend().receiver)(self)
-        return await job.apublished(published, id=id, timeout=timeout)
+        return await job.apublished(published, id=id, until=until, timeout=timeout)
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(f"a Django task has no attribute {name!r}{_HINTS.get(name, '')}")

@@ -46,7 +46,7 @@ from rowlock.model.payload.versions import Versions
 from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
-from rowlock.model.steps import AttemptSteps, Published, Signal
+from rowlock.model.steps import AttemptSteps, Published, Signal, Until
 from rowlock.model.validation import KEY_BYTES, check_text, did_you_mean, shown, with_stop
 
 if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for annotations
@@ -405,7 +405,9 @@ class ConfiguredJob(Generic[P, H]):
         key = self._fields.get("key")
         return await self._app().steps._asend(self._job, self._options, key, signal, value, id, dedupe)  # noqa: SLF001
 
-    def published(self, published: Published[Out], *, id: int | None = None, timeout: Duration = 0) -> Out | None:
+    def published(
+        self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
+    ) -> Out | None:
         """Return the latest value from a job's `ctx.publish`: `checkout.using(key="cart:7").published(status)`.
 
         It reads on Rowlock's own connection, so commit the job's enqueue first.
@@ -413,11 +415,13 @@ class ConfiguredJob(Generic[P, H]):
         Args:
             published: Which of the job's values to read.
             id: The job's id. Without it, read the pending or running job with the `key` of `using`, or else the newest.
-            timeout: How long to wait for the first value, 0 to 10 years: seconds, a timedelta or a string such as "5s".
+            until: A condition that the value must meet, such as `lambda status: status.stage == "paid"`. The value is
+                polled, so one that is soon replaced can be missed.
+            timeout: How long to wait for such a value, 0 to 10 years: seconds, a timedelta or a string such as "5s".
                 The wait also ends when the job does.
 
         Returns:
-            The value, with its declared type. None if the job hasn't published it.
+            The value, with its declared type. None if the job hasn't published it, or if it doesn't meet `until`.
 
         Raises:
             NotFound: There is no such job.
@@ -425,14 +429,14 @@ class ConfiguredJob(Generic[P, H]):
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
         """
         key = self._fields.get("key")
-        return self._app().steps._read(self._job, self._options, key, published, id, timeout)  # noqa: SLF001
+        return self._app().steps._read(self._job, self._options, key, published, id, until, timeout)  # noqa: SLF001
 
     async def apublished(
-        self, published: Published[Out], *, id: int | None = None, timeout: Duration = 0
+        self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
     ) -> Out | None:
         """`published` for async code, with the same arguments, result and errors."""
         key = self._fields.get("key")
-        return await self._app().steps._aread(self._job, self._options, key, published, id, timeout)  # noqa: SLF001
+        return await self._app().steps._aread(self._job, self._options, key, published, id, until, timeout)  # noqa: SLF001
 
     def _app(self) -> Enqueuer:
         return self._job._app()  # noqa: SLF001 - `Job` overrides this method

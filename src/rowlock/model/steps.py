@@ -13,6 +13,9 @@ from rowlock.model.validation import check_text
 T = TypeVar("T")
 H = TypeVar("H", covariant=True)
 
+Until = Callable[[T], object] | None
+"""A condition on a published value."""
+
 NAME_BYTES = 255
 """The maximum size of a step's name, a signal's name and a signal's `dedupe`."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -23,7 +24,7 @@ from rowlock.model.durations import MAX_DELAY, Duration, whole_ms
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
-from rowlock.model.steps import NAME_BYTES, AttemptSteps, Published, Signal, declared_signals
+from rowlock.model.steps import NAME_BYTES, AttemptSteps, Published, Signal, Until, declared_signals
 from rowlock.model.validation import check_text, did_you_mean, shown
 from rowlock.store import operation as operate
 from rowlock.store import schema
@@ -156,15 +157,15 @@ class Steps:
 
     def _read(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
         db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
-        while pause_s := db.run(reader.poll):
+        while pause_s := reader.pause_after(db.run(reader.poll)):
             time.sleep(pause_s)
-        return reader.value()
+        return reader.value
 
     async def _aread(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
         db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
-        while pause_s := await db.aread_concurrently(reader.poll):  # noqa: ASYNC110 - another process writes it
+        while pause_s := reader.pause_after(await db.aread_concurrently(reader.poll)):  # noqa: ASYNC110 - a poll
             await asyncio.sleep(pause_s)
-        return reader.value()
+        return reader.value
 
     def _open(self, job: Job[Any, Any], running: RunningJob) -> AttemptSteps:
         from rowlock.features.steps.runner import StepRunner  # only workers need it
@@ -176,16 +177,25 @@ class _Reader:
     """One call of `job.published`."""
 
     def __init__(
-        self, job: Job[Any, Any], key: str | None, published: Published[Any], id: int | None, timeout: Duration
+        self,
+        job: Job[Any, Any],
+        key: str | None,
+        published: Published[Any],
+        id: int | None,
+        until: Until[Any],
+        timeout: Duration,
     ) -> None:
+        if until is not None and (not callable(until) or inspect.iscoroutinefunction(until)):
+            raise ArgumentError(f"until is {shown(until)}. Pass a sync function that takes the value.")
+        self._until = until
         self._job, self._codec, self._name = job, published_codec(published), published.name
         self._key_or_id = _key_or_id(job, key, id, "published")
         self._deadline = time.monotonic() + checked_timeout(timeout).total_seconds()
         self._pause_s = FIRST_PAUSE_S / 2
-        self._stored: str | None = None
+        self.value: Any = None
 
-    def poll(self, conn: Connection, db: Database) -> float:
-        """Read the value. Return the seconds until the next poll, or 0 if the wait is over. Raises `NotFound`."""
+    def poll(self, conn: Connection, db: Database) -> Any:
+        """Return a row with the job's `state` and the stored `value`. Raises `NotFound`."""
         job, wanted, step = self._job, self._key_or_id, schema.step.c
         id = wanted if isinstance(wanted, int) else _newest(conn, db, job, wanted)
         value = select(step.value).where(step.job_id == id, step.name == self._name, step.kind == PUBLISHED)
@@ -194,15 +204,22 @@ class _Reader:
         if row is None or as_str(row.job) not in job._names:
             which = f"the id {wanted}" if isinstance(wanted, int) else f"the key {shown(wanted)}"
             raise NotFound(f"No job {job.name!r} has {which}. It was deleted, or its enqueue isn't committed yet.")
-        self._stored, self._pause_s = row.value, min(2 * self._pause_s, LONGEST_PAUSE_S)
-        if row.value is not None or row.state not in {State.PENDING, State.RUNNING}:
-            return 0
-        return max(0, min(self._pause_s, self._deadline - time.monotonic()))
+        return row
 
-    def value(self) -> Any:
-        """Return the value that was read, or None. Raises `CorruptPayload`."""
+    def pause_after(self, row: Any) -> float:
+        """Keep the value if it is the wanted one. Return the seconds until the next poll, or 0 if the wait is over."""
+        if row.value is not None:
+            value = self._decoded(row.value)
+            if self._until is None or self._until(value):
+                self.value = value
+                return 0
+        self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+        is_active = row.state in {State.PENDING, State.RUNNING}
+        return max(0, min(self._pause_s, self._deadline - time.monotonic())) if is_active else 0
+
+    def _decoded(self, stored: str) -> Any:
         try:
-            return None if self._stored is None else self._codec.decode(self._stored)
+            return self._codec.decode(stored)
         except CorruptPayload as error:
             advice = "read it with the type that the job has published"
             raise CorruptPayload(f"the published value {self._name!r}", error.problem, advice) from None
