@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rowlock import App, Context, JobGroup, Published, Signal
-from rowlock.errors import ArgumentError, SignalTimeout
+from rowlock.errors import ArgumentError, InvalidState, NotFound, SignalTimeout
 from rowlock.testing import TestApp
 from support.cli import commands
 from support.visitor import EVE, Visitor, by_name
@@ -152,3 +152,56 @@ def test_a_reader_waits_until_a_published_value_meets_its_condition(
     assert read(until="shipped".__eq__, timeout="1h") is None  # the job has ended
     with pytest.raises(ArgumentError):
         read(until=aread)
+
+
+@pytest.mark.parametrize("way", ["python", "command", "page"])
+def test_a_signal_that_doesnt_fit_is_discarded_alone(
+    app_factory: Callable[..., App],
+    jobs: JobGroup,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    way: str,
+) -> None:  # contract: U15
+    booked = []
+
+    @jobs.job(name="account", max_attempts=3, timeout=30)
+    def account(ctx: Context) -> None:
+        for unread in app.steps.get(ctx.id).signals:
+            with pytest.raises(InvalidState):
+                app.steps.discard_signal(ctx.id, unread.id)
+        ctx.step("book", booked.append, ctx.wait_signal("next", review, timeout="30d"))
+        ctx.continue_as_new()
+
+    app = app_factory(jobs)
+    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
+    with (
+        TestApp(app, engine=app.databases["default"].engine(), allow_failures=True) as t,
+        commands(capsys, tmp_path) as cli,
+    ):
+        id, other = account.enqueue().id, account.enqueue().id
+        for signal, value in [(review, 1), (Signal[str]("review"), "2.00"), (review, 3), (review, 4)]:
+            account.signal(signal, value, id=id)
+        taken, bad, *_ = (each.id for each in app.steps.get(id).signals)
+        t.drain()
+        assert f"jobs discard-signal {id} {bad}" in t.jobs.get(id).error_summary
+        for wrong in [(id, taken), (other, bad), (id + 9, bad)]:
+            with pytest.raises(NotFound):
+                app.steps.discard_signal(*wrong)
+
+        if way == "python":
+            app.steps.discard_signal(id, bad, by="ada")
+        elif way == "command":
+            cli("jobs", "discard-signal", str(id), str(bad), "--by", "ada")
+        else:
+            ada, eve = (Visitor(app.dashboard(authorize=by_name), name) for name in ("ada", EVE))
+            assert f'name="discard" value="{bad}"' in ada.get(f"/jobs/{id}").text
+            assert "Discard" not in eve.text(f"/jobs/{id}")
+            assert eve.post(f"/jobs/{id}", discard=str(bad)).status_code == 403
+            ada.post(f"/jobs/{id}", discard=str(bad))
+        t.jobs.replay(id)
+        t.drain()
+        assert booked == [1, 3, 4]
+        assert [(each.by, each.detail) for each in app.audit.list(action="discard_signal").items] == [
+            ("ada", {"id": id, "name": "review", "signal_id": bad})
+        ]

@@ -25,6 +25,7 @@ Actions = Literal[
     "rerun",
     "update",
     "signal",
+    "discard_signal",
     "pause",
     "resume",
     "accept",

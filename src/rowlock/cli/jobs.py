@@ -216,6 +216,26 @@ def signal(
 
 
 @exit_on_error
+def discard_signal(
+    id: Id,
+    signal: Annotated[int, typer.Argument(metavar="SIGNAL", help="The signal's id.", show_default=False)],
+    app: Application = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    json: Json = False,
+) -> None:
+    """Delete one unread signal of a job that isn't running. `jobs show` lists their ids.
+
+    \b
+    Example:
+      rowlock jobs discard-signal 42 7 newsroom.main:app --by ada
+    """
+    with closing(application_for(app, database)) as loaded_app:
+        loaded_app.steps.discard_signal(id, signal, by=by, database=database)
+    output.answer(f"signal {signal} of job {id} was discarded", {"id": id, "signal_id": signal}, json=json)
+
+
+@exit_on_error
 def update(
     id: Id,
     app: Application = None,
@@ -264,8 +284,8 @@ def _print_steps(found: JobSteps) -> None:
         output.table(("published", "value"), [(name, value or "") for name, value in found.published.items()])
     if found.signals:
         output.line("")
-        rows = [(each.name, instant(each.sent_at), each.value or "") for each in found.signals]
-        output.table(("unread signal", "sent", "value"), rows)
+        rows = [(each.name, str(each.id), instant(each.sent_at), each.value or "") for each in found.signals]
+        output.table(("unread signal", "id", "sent", "value"), rows)
 
 
 def _step(step: StepInfo) -> tuple[str, ...]:

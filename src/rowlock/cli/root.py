@@ -87,6 +87,7 @@ root.add_typer(
         rerun=bulk.rerun,
         update=jobs.update,
         signal=jobs.signal,
+        discard_signal=jobs.discard_signal,
     ),
     name="jobs",
 )

@@ -111,7 +111,7 @@ class _Dashboard:
         shown: dict[str, tuple[Show, Show | None]] = {
             "/": (overview.overview, None),
             "/jobs": (jobs.jobs, None),
-            "/jobs/{id:int}": (job.job, job.send_signal),
+            "/jobs/{id:int}": (job.job, job.change_signals),
             "/jobs/{id:int}/update": (update.form, update.update),
             "/change": (actions.preview, actions.change),
             "/failures": (failures.failures, None),

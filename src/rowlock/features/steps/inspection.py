@@ -60,6 +60,7 @@ class StepInfo:
 class SignalInfo:
     """A signal that no wait has taken. Its time is aware and in UTC."""
 
+    id: int
     name: str
     sent_at: datetime
     value: str | None
@@ -100,12 +101,12 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
     if any(row.batch is not None for row in rows):
         for row in fetch(conn, _CHILDREN, {"id": id}):
             counts.setdefault(row.batch, {})[row.job_state] = row.jobs
-    sent = select(_signal.name, _signal.sent_at, *([_signal.value] if values else []))
+    sent = select(_signal.id, _signal.name, _signal.sent_at, *([_signal.value] if values else []))
     unread = fetch(conn, sent.where(_signal.job_id == id, text(UNREAD)).order_by(_signal.id).limit(MAX_SIGNALS))
     parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
     return JobSteps(
         tuple(_info(row, state, counts.get(row.batch, {}), values=values) for row in rows if row.kind != PUBLISHED),
-        tuple(SignalInfo(row.name, row.sent_at, row.value if values else None) for row in unread),
+        tuple(SignalInfo(row.id, row.name, row.sent_at, row.value if values else None) for row in unread),
         tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
         _unfinished(conn, id, State(state)),
         {row.name: row.value if values else None for row in rows if row.kind == PUBLISHED},

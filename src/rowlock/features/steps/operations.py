@@ -25,7 +25,7 @@ from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
 from rowlock.model.steps import NAME_BYTES, AttemptSteps, Published, Signal, Until, declared_signals
-from rowlock.model.validation import check_text, did_you_mean, shown
+from rowlock.model.validation import check_int, check_text, did_you_mean, shown
 from rowlock.store import operation as operate
 from rowlock.store import schema
 from rowlock.store.admin import audit
@@ -106,6 +106,37 @@ class Steps:
             yield Step(send)
 
         connections.run(db, operation(), None, who="steps.signal")
+
+    def discard_signal(
+        self, id: int | str, signal_id: int, *, by: str | None = None, database: str | None = None
+    ) -> None:
+        """Delete one unread signal, with an entry in the audit log. The job's other signals stay.
+
+        Args:
+            id: The job's id, as in `Enqueued`.
+            signal_id: The `id` of one of the `signals` of `get`.
+            by: The person or program that discards it, for the audit log. At most 255 bytes.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            NotFound: The job has no unread signal with this id.
+            InvalidState: The job is running, so it may be reading the signal.
+        """
+        db, id, by = pick(self._app.databases, database), checked_id(id), checked_by(by)
+        check_int(signal_id, what="signal_id", low=1, high=MAX_ID, error_class=ArgumentError)
+
+        def discard(conn: Connection, _: Database) -> None:
+            with db.transaction(conn):
+                name = sql.discard_signal(conn, db, id, signal_id)
+                audit.note(
+                    conn,
+                    db,
+                    audit.Action.DISCARD_SIGNAL,
+                    detail={"id": id, "name": name, "signal_id": signal_id},
+                    by=by,
+                )
+
+        db.run(discard)
 
     def _from_json(self, name: str, json: str) -> str:
         signals = list(declared_signals)

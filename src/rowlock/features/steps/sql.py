@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import LeaseLost, StepError
+from rowlock.errors import InvalidState, LeaseLost, NotFound, StepError
 from rowlock.features.steps.rows import (
     CALLS,
     CHILDREN_ENDED,
@@ -191,6 +191,18 @@ def send(conn: Connection, db: SqlContext, id: int, name: str, value: str, dedup
 
 # --- for operators and retention -----------------------------------------------------------------------------------
 # These can run in a caller's transaction. They read first, because MySQL locks a gap for each row that isn't there.
+
+
+def discard_signal(conn: Connection, db: SqlContext, id: int, signal_id: int) -> str:
+    """Delete an unread signal, and return its name. Call this in a transaction, whose lock holds off a claim."""
+    job = fetch(conn, uncached(f"{db.dialect.select_jobs('state', [id])} {db.dialect.skip_locked()}"))
+    unread = text(f"SELECT s.name FROM rowlock_signal s WHERE s.id = :signal AND s.job_id = :id AND {UNREAD}")
+    if (name := conn.scalar(unread, {"signal": signal_id, "id": id})) is None:
+        raise NotFound(f"Job {id} has no unread signal {signal_id}. It may have been read meanwhile.")
+    if not job or job[0].state == State.RUNNING:
+        raise InvalidState(f"Job {id} is running or being changed, so it may be reading the signal. Try again.")
+    db.dialect.delete_by_id(conn, schema.signal.name, [signal_id])
+    return name
 
 
 def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:

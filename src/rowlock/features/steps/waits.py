@@ -122,7 +122,14 @@ class Waiting:
             yield from self._until(step, now, is_new=step != saved)
             raise journal.fail(step, f"no signal {signal!r} arrived in time", step._replace(status=StepStatus.AGAIN))
         done = step._replace(status=StepStatus.DONE, value=received.value)
-        value = result_of(done, codec)  # first, so that a signal that doesn't fit is kept
+        try:
+            value = codec.decode(done.value)  # first, so that a signal that doesn't fit is kept
+        except CorruptPayload as error:
+            discard = db.command_hint("jobs", "discard-signal", journal.record.id, received.id)
+            raise StepError(
+                f"Step {name!r} got a signal {signal!r} that {with_stop(error.problem)} Deploy a type that fits, or "
+                f"discard the signal with {discard}. Then replay the job."
+            ) from None
         journal.check_size(name, done.value)
         yield own(lambda conn: sql.take_signal(conn, db, journal.record, done, received.id))
         journal.saved(done)

@@ -40,6 +40,7 @@ class Action(StrEnum):
     """Change a pending job's time or priority."""
     SIGNAL = "signal"
     """Send a signal to a job."""
+    DISCARD_SIGNAL = "discard_signal"
     PAUSE = "pause"
     RESUME = "resume"
     ACCEPT = "accept"

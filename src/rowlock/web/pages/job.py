@@ -25,6 +25,7 @@ from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
+from rowlock.web.pages.parameters import whole_number
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
 from rowlock.web.words import explained, headers, readable, task_id
 
@@ -115,9 +116,12 @@ def job(page: PageContext) -> Response:
     )
 
 
-def send_signal(page: PageContext) -> Response:
-    """Send the signal of the form on a job's page."""
+def change_signals(page: PageContext) -> Response:
+    """Send or discard a signal, with a form on a job's page."""
     id, name = int(page.path["id"]), page.raw_param("signal") or ""
     steps = Steps(cast("Any", page.views.app))
+    if (unread := whole_number(page.param("discard"))) is not None:
+        steps.discard_signal(id, unread, by=page.by, database=page.database)
+        return page.redirect(f"/jobs/{id}", "The signal was discarded.")
     steps.signal(id, name, page.param("value") or "null", by=page.by, database=page.database)
     return page.redirect(f"/jobs/{id}", f"The signal {name!r} was sent.")
