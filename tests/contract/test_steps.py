@@ -71,7 +71,7 @@ def test_a_sleep_keeps_the_key_frees_lock_and_limit_and_outlives_expiry(shop: Sh
     assert (t.drain(), shop.calls, order.using(key="k").enqueue(1).created) == (0, ["a1", "a2"], False)
     assert t.jobs.explain(first).sentence.startswith("it sleeps in step 'rest' until")
     assert [each.id for each in t.jobs.list(waiting=True).items] == [second, first]
-    assert [(each.due, each.retrying, each.scheduled) for each in t.app.status().databases] == [(0, 0, 2)]
+    assert [(each.due, each.waiting, each.scheduled) for each in t.app.status().databases] == [(0, 2, 0)]
     t.advance(days=1)
     t.jobs.run_now(second)
     t.drain()

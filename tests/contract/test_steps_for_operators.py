@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Context, JobGroup, Published, Signal
+from rowlock import App, Context, JobGroup, Published, Signal, Snooze
+from rowlock.cli.attempt_log import AttemptLog
 from rowlock.errors import ArgumentError, InvalidState, NotFound, SignalTimeout
 from rowlock.testing import TestApp
 from support.cli import commands
@@ -205,3 +206,50 @@ def test_a_signal_that_doesnt_fit_is_discarded_alone(
         assert [(each.by, each.detail) for each in app.audit.list(action="discard_signal").items] == [
             ("ada", {"id": id, "name": "review", "signal_id": bad})
         ]
+
+
+def test_a_job_that_waits_is_called_waiting_everywhere(
+    app_factory: Callable[..., App],
+    jobs: JobGroup,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:  # contract: U7, O1
+    @jobs.job(name="order", max_attempts=2, timeout=30)
+    def order(ctx: Context, how: str) -> None:
+        if how == "signal":
+            ctx.wait_signal("reviewed", review, timeout="3d")
+        elif how == "sleep":
+            ctx.sleep("rest", "1d")
+        elif how == "children":
+            ctx.child("parts", order.using(delay="1d").prepare("later"))
+        raise Snooze("1d")
+
+    app = app_factory(jobs)
+    app.on("settled")(AttemptLog())
+    caplog.set_level("INFO", "rowlock")
+    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
+    waits = {
+        "signal": "signal 'review'",
+        "sleep": "the end of sleep 'rest'",
+        "children": "the children of step 'parts'",
+    }
+    with TestApp(app, engine=app.databases["default"].engine()) as t, commands(capsys, tmp_path) as cli:
+        ids = {order.enqueue(how).id: waits.get(how) for how in (*waits, "snooze")}
+        t.drain()
+        logged, ada = caplog.text, Visitor(app.dashboard(authorize=by_name), "ada")
+        assert logged.count("snoozed") == 1
+        for what in waits.values():
+            for said in (logged, cli("jobs", "list").out, ada.text("/jobs"), ada.text("/jobs?state=waiting")):
+                assert f"waiting for {what}" in said
+        assert {each.id: each.waits_for for each in t.jobs.list(state="waiting").items} | {max(ids): None} == ids
+        assert [each.waits_for for each in t.jobs.list(state="scheduled").items] == [None, None]
+        assert [(each.due, each.waiting, each.scheduled) for each in app.status().databases] == [(0, 3, 2)]
+        assert "Waiting 3 Scheduled 2" in ada.text("/jobs")
+        assert "Waiting 3 Scheduled 2" in ada.text("/jobs?job=order&state=waiting")
+        assert f"job {min(ids)} is waiting" in cli("jobs", "explain", str(min(ids))).out
+
+        t.advance(days=2)
+        assert [(each.due, each.waiting, each.scheduled) for each in app.status().databases] == [(3, 2, 0)]
+        assert t.jobs.cancel(state="waiting").count == 2

@@ -166,7 +166,7 @@ class StoredJobs:
         return await self._database(database).aread(_page_query(filter, limit, after, timeout))
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
-        """Return the number of jobs by queue and state. Pending jobs are split into due, retrying and scheduled.
+        """Return the number of jobs by queue and state. Pending ones are due, retrying, waiting or scheduled.
 
         More than 10,000 succeeded or cancelled jobs are estimated. `count.estimated` says so.
 

@@ -41,7 +41,7 @@ class QueueInfo:
 
     @property
     def pending(self) -> Count:
-        """The count of the pending jobs: due, retrying and scheduled."""
+        """The count of the pending jobs: due, retrying, waiting and scheduled."""
         return self._count(State.PENDING)
 
     @property

@@ -43,6 +43,7 @@ class DatabaseStatus:
     due: int
     running: int
     retrying: int
+    waiting: int
     scheduled: int
     dead: int
     blocked: int
@@ -112,6 +113,7 @@ def database_status(
         due=sum(each.pending.due for each in queues),
         running=sum(each.running for each in queues),
         retrying=sum(each.pending.retrying for each in queues),
+        waiting=sum(each.pending.waiting for each in queues),
         scheduled=sum(each.pending.scheduled for each in queues),
         dead=sum(each.count for each in failures if each.state is State.DEAD) + sum(each.dead for each in queues),
         blocked=sum(each.count for each in failures if each.state is State.BLOCKED),

@@ -22,6 +22,7 @@ _ENDS = {
     "drop": "succeeded with nothing to do",
     "retry": "asked for another attempt",
     "snooze": "snoozed",
+    "wait": "began to wait",
     "dead": "gave up",
     "timed_out": "timed out",
     "blocked": "was blocked",
@@ -43,6 +44,7 @@ class AttemptLog:
         """Log the finished attempt, or only count it if the log's rate limit is reached."""
         if event.outcome == "interrupted" and event.seconds is None:  # the handler never started
             return
+        end = "wait" if event.waits_for else event.outcome or ""
         if (now := monotonic()) >= self._until:
             self.sum_up()
             self._until, self._lines = now + 1, 0
@@ -50,12 +52,13 @@ class AttemptLog:
         if self._lines > MAX_LINES:
             if not self._others:
                 asyncio.get_running_loop().call_later(self._until - now, self.sum_up)
-            self._others[event.outcome or ""] += 1
+            self._others[end] += 1
             return
         after = "after running for" if event.outcome in ("retry", "snooze") else "after"  # it isn't their delay
         took = "" if event.seconds is None else f" {after} {event.seconds:.3f} s"
-        now_is = "" if event.state == "succeeded" else f"; the {noun(event.is_row)} is {event.state}"
-        ended = f"attempt {event.attempt} {_ENDS.get(event.outcome or '', event.outcome)}"
+        state = f"waiting for {event.waits_for}" if event.waits_for else event.state
+        now_is = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
+        ended = f"attempt {event.attempt} {_ENDS.get(end, end)}"
         log.info(
             "%s: %s%s%s",
             job_label(event.id, event.job, event.database, event.is_row),

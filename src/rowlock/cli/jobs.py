@@ -89,7 +89,8 @@ def list_(
             output.document({"items": items, "next": page.next, "searched_to": searched_to})
             return
         columns = ("id", "state", "job", "queue", "attempt", "run at", "key", "error")
-        table_in(scope, columns, [(name, _row(record)) for name, record in page.items])
+        now = {name: db.clock.host_now() for name, db in scope.databases.items()}
+        table_in(scope, columns, [(name, _row(record, now[name])) for name, record in page.items])
         if searched_to is not None:
             output.note(
                 f"The search timed out after going back to {instant(searched_to)}. To continue, add --after {page.next}"
@@ -148,7 +149,7 @@ def show(
 
 @exit_on_error
 def counts(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Count jobs by queue and state. Pending ones are split into due, retrying and scheduled.
+    """Count jobs by queue and state. Pending ones are split into due, retrying, waiting and scheduled.
 
     More than 10,000 succeeded or cancelled jobs are estimated. Such a count begins with ~. The counts are sums over
     all schemas, unless --schema names one.
@@ -164,7 +165,7 @@ def counts(app: Application = None, database: DatabaseOption = None, json: Json 
         if json:
             output.document(list(map(count_as_json, found)))
             return
-        output.table(("queue", "state", "jobs", "due", "retrying", "scheduled"), list(map(_count, found)))
+        output.table(("queue", "state", "jobs", "due", "retrying", "waiting", "scheduled"), list(map(_count, found)))
 
 
 @exit_on_error
@@ -270,7 +271,7 @@ def _headline(why: Explanation) -> str:
     """Return a sentence that names the job's state once: "job 2 succeeded at …", or "job 3 is pending: it is due"."""
     if why.sentence.startswith((f"it {why.state}", f"it was {why.state}", "it ended")):
         return f"job {why.id}{why.sentence.removeprefix('it')}"
-    return f"job {why.id} is {why.state}: {why.sentence}"
+    return f"job {why.id} is {'waiting' if why.reason == 'in_step' else why.state}: {why.sentence}"
 
 
 def _print_steps(found: JobSteps) -> None:
@@ -306,23 +307,24 @@ def note_unknown(loaded_app: App, job: str | None) -> None:
 
 
 def count_as_json(count: Count) -> dict[str, Any]:
-    """Return a count with its numbers of due, retrying and scheduled jobs."""
+    """Return a count with its numbers of due, retrying, waiting and scheduled jobs."""
     fields = {name: value for name, value in asdict(count).items() if name != "future"}
     return {**fields, "due": count.due, "scheduled": count.scheduled}
 
 
 def _count(count: Count) -> tuple[str, ...]:
-    pending = map(str, (count.due, count.retrying, count.scheduled)) if count.state == "pending" else ("", "", "")
+    kinds = count.due, count.retrying, count.waiting, count.scheduled
+    pending = [str(each) if count.state == "pending" else "" for each in kinds]
     return count.queue, str(count.state), f"{'~' if count.estimated else ''}{count.count}", *pending
 
 
-def _row(record: JobRecord) -> tuple[str, ...]:
-    from rowlock.store.admin.records import state_of
+def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
+    from rowlock.store.admin.records import phase_of, state_of
 
-    frame = innermost_frame(record.error_location)
+    frame, is_waiting = innermost_frame(record.error_location), phase_of(record, now) == "waiting"
     return (
         str(record.id),
-        str(state_of(record)),
+        f"waiting for {shortened(record.waits_for or '')}" if is_waiting else str(state_of(record)),
         record.job,
         record.queue,
         f"{record.attempt}/{record.max_attempts}",

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rowlock.admin.status import Status
     from rowlock.model.problems import Problem
 
-COUNTS = ("workers", "due", "running", "retrying", "scheduled", "dead", "blocked")
+COUNTS = ("workers", "due", "running", "retrying", "waiting", "scheduled", "dead", "blocked")
 MAX_NAMED = 20
 MaxWait = Annotated[str, typer.Option(metavar="DURATION", help="How long a due job may wait, such as 30s or 2h.")]
 MaxRows = Annotated[int, typer.Option(metavar="N", help="How many rows of each table to check for unreadable ones.")]

@@ -22,8 +22,8 @@ class JobFilter(TypedDict, total=False):
     """Filters that choose jobs. Every given filter must match."""
 
     state: State | str | None
-    """A state, or one kind of pending jobs: "due", "retrying" or "scheduled". The earlier tries of Celery's tasks
-    are stored as succeeded, but only "retried" matches them."""
+    """A state, or one kind of pending jobs: "due", "retrying", "waiting" or "scheduled". The earlier tries of Celery's
+    tasks are stored as succeeded, but only "retried" matches them."""
     job: str | None
     queue: str | None
     priority: int | None

@@ -124,6 +124,14 @@ class Snooze(Outcome):
         super().__init__(self.delay)
 
 
+class Waits(Snooze):
+    """The outcome of a step that waits. `what` follows "waiting for". It is internal."""
+
+    def __init__(self, delay: Duration, what: str) -> None:
+        super().__init__(delay)
+        self.what = what
+
+
 class ContinueAsNew(Snooze):
     """The outcome of `ctx.continue_as_new`. Its attachment starts the next run, in the settlement. It is internal."""
 

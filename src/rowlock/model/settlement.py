@@ -35,6 +35,7 @@ from rowlock.model.outcomes import (
     Retried,
     Retry,
     Snooze,
+    Waits,
 )
 
 
@@ -50,12 +51,14 @@ class State(StrEnum):
 
 
 class Phase(StrEnum):
-    """The three kinds of pending jobs. Filters accept them in place of a state."""
+    """The four kinds of pending jobs. Filters accept them in place of a state."""
 
     DUE = "due"
     """Its `run_at` has passed."""
     RETRYING = "retrying"
     """It has used an attempt or is the retry of another job, and the next one isn't due yet."""
+    WAITING = "waiting"
+    """It sleeps in a step, or waits for a signal or its children."""
     SCHEDULED = "scheduled"
     """Its first attempt isn't due yet."""
 
@@ -186,6 +189,8 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     """Whether a success also empties the job's payload."""
     retry: tuple[str, str] | None = None
     """The name and key of the job that repeats this one's work. It gets the error, too."""
+    waits_for: str | None = None
+    """What a step waits for, for the log."""
     cleanup: str | None = None
     """The job's `Cleanup`. Here `ARMED` means that the job asks for one. Only its row says if it has begun a step."""
 
@@ -343,7 +348,8 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
         case ContinueAsNew(attachment=attachment):
             return Settlement(id, token, State.PENDING, "snooze", delay_ms=0, refund=True, attachment=attachment)
         case Snooze(delay=delay):
-            return Settlement(id, token, State.PENDING, "snooze", delay_ms=whole_ms(delay), refund=True)
+            what = value.what if isinstance(value, Waits) else None
+            return Settlement(id, token, State.PENDING, "snooze", whole_ms(delay), refund=True, waits_for=what)
         case Retry() if last:
             return Settlement(id, token, State.DEAD, "retry", category=ErrorCategory.ATTEMPTS_EXHAUSTED)
         case Retry(at=datetime() as at):

@@ -73,6 +73,13 @@ def run_number(headers: Mapping[str, str]) -> int:
     return int(number) if number.isdecimal() else 1
 
 
+def waits_for(kind: str, step: str, signal: str | None) -> str:
+    """Return what a waiting step of this kind waits for, such as "signal 'approval'"."""
+    if kind == "children":
+        return f"the children of step {step!r}"
+    return f"signal {signal!r}" if signal else f"the end of {kind} {step!r}"
+
+
 class _HasHandler(Protocol[H]):
     @property
     def handler(self) -> H: ...

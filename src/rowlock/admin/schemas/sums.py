@@ -47,6 +47,7 @@ def sum_counts(found: Mapping[str, Iterable[Count]]) -> list[Count]:
             count=sum(each.count for each in counts),
             future=sum(each.future for each in counts),
             retrying=sum(each.retrying for each in counts),
+            waiting=sum(each.waiting for each in counts),
             estimated=any(each.estimated for each in counts),
             oldest=min((each.oldest for each in counts if each.oldest), default=None),
         )

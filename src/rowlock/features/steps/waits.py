@@ -19,10 +19,10 @@ from rowlock.model.calls import shared_connection
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import instant
 from rowlock.model.job import Call
-from rowlock.model.outcomes import Snooze
+from rowlock.model.outcomes import Waits
 from rowlock.model.return_type import returns_value
 from rowlock.model.settlement import State
-from rowlock.model.steps import ChildrenWait, SignalWait, Sleep, Wait
+from rowlock.model.steps import ChildrenWait, SignalWait, Sleep, Wait, waits_for
 from rowlock.model.validation import check_span, with_stop
 from rowlock.store.admin.replay import Replay
 from rowlock.store.db import database_now
@@ -63,8 +63,8 @@ class Waiting:
         """Whether an attempt has failed since the wait began. Saving the wait again clears that failure."""
         return self._journal.record.attempt > 1
 
-    def _leave(self, left: timedelta) -> NoReturn:
-        self._journal.leave(Snooze(min(left, MAX_DELAY)))
+    def _leave(self, step: Checkpoint, left: timedelta) -> NoReturn:
+        self._journal.leave(Waits(min(left, MAX_DELAY), waits_for(step.kind, step.name, step.signal_name)))
 
     def _span(self, value: object, what: str) -> timedelta:
         what = f"step {self._name!r}: {what}"
@@ -76,7 +76,7 @@ class Waiting:
         if step.until > now:
             if is_new or self._is_retry:
                 yield from self._journal.save(step)
-            self._leave(step.until - now)
+            self._leave(step, step.until - now)
 
     def _sleep(self, sleep: Sleep) -> Operation[None]:
         journal, name = self._journal, self._name
@@ -150,7 +150,7 @@ class Waiting:
         if step.status is StepStatus.WAITING and batch in journal.open_batches:
             if self._is_retry:
                 yield from journal.save(step)
-            self._leave(MAX_DELAY)
+            self._leave(step, MAX_DELAY)
         if batch not in journal.members:
             journal.members = yield own(lambda conn: children.members(conn, journal.record.id))
         members = journal.members.get(batch, {})
@@ -189,7 +189,7 @@ class Waiting:
         journal.saved(started.step)
         for job, results in started.results.items():
             self._app._enqueued(db, job, started.requests[job], results)
-        self._leave(MAX_DELAY)
+        self._leave(step, MAX_DELAY)
 
     def _checked(self, given: Iterable[Any] | Call) -> list[Call]:
         if isinstance(given, Call):
@@ -235,9 +235,9 @@ class Waiting:
         try:
             yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
         except children.StillCancelling:
-            self._leave(CANCEL_POLL)
+            self._leave(step, CANCEL_POLL)
         journal.saved(waiting)
-        self._leave(MAX_DELAY)
+        self._leave(step, MAX_DELAY)
 
     def _results(self, value: Children, members: Mapping[int, children.Member]) -> list[Any]:
         declared = [self._app.declared_jobs.get(name) for name in value.jobs]

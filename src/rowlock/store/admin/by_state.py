@@ -17,6 +17,8 @@ from rowlock.store.types import uncached
 
 WAS_TRIED = "(attempt > 0 OR COALESCE(error_category, '') = 'retried')"
 """The condition that a pending job that isn't due is retrying, and not scheduled."""
+HAS_WAIT = "id IN (SELECT job_id FROM rowlock_step WHERE status = 'waiting')"
+"""The condition that a pending job that is neither due nor retrying is waiting, and not scheduled."""
 IS_RETRIED = "(COALESCE(error_category, '') = 'retried')"
 """The condition that a job that is stored as succeeded has left its work to another job."""
 NEAR = 5_000

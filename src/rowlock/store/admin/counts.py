@@ -22,7 +22,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import Ending, State
-from rowlock.store.admin.by_state import IS_RETRIED, WAS_TRIED, by_index
+from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, WAS_TRIED, by_index
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.types import as_str
@@ -45,7 +45,7 @@ _COLUMNS = ("kind", "state", "name", "category", "error", "records", "future", "
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many jobs of a queue are in a state. `future` of them aren't due yet: `retrying` plus `scheduled`.
+    """How many jobs of a queue are in a state. `future` of them aren't due yet: retrying, waiting or scheduled.
 
     More than 10,000 succeeded or cancelled jobs are `estimated`, to within a few percent. Counting the succeeded
     jobs also gives the state "retried", for the earlier tries of Celery's tasks.
@@ -60,11 +60,13 @@ class Count:
     """The earliest `run_at` of the due pending jobs."""
     retrying: int = 0
     """The number of pending jobs that have used an attempt, and whose next one isn't due yet."""
+    waiting: int = 0
+    """The number of pending jobs that sleep in a step, or wait for a signal or their children."""
 
     @property
     def scheduled(self) -> int:
         """The number of pending jobs whose first attempt isn't due yet."""
-        return self.future - self.retrying
+        return self.future - self.retrying - self.waiting
 
     @property
     def due(self) -> int:
@@ -105,16 +107,19 @@ def survey(conn: Connection, db: SqlContext, counted: Collection[State] = (), fa
     parts = ["SELECT 'pause', NULL, queue, NULL, NULL, 0, 0, 0, paused_at, paused_at, 0 FROM rowlock_pause"]
     parts += [_count_sql(db, state) for state in counted if state not in many]
     parts += [_failures_sql(db, state) for state in failed]
-    for row in fetch(conn, _typed(" UNION ALL ".join(parts)), db.now_params()):
+    parts += [_waiting_sql(db)] if State.PENDING in counted else []
+    rows = fetch(conn, _typed(" UNION ALL ".join(parts)), db.now_params())
+    waiting = {as_str(row.name): int(row.records) for row in rows if as_str(row.kind) == "waiting"}
+    for row in rows:
         kind, name, jobs = as_str(row.kind), as_str(row.name), int(row.records)
         if kind == "pause":
             found.paused[name] = row.first
             continue
         if kind == "count":
             oldest = row.first if jobs > row.future else None
-            waits = int(row.future), False, oldest, int(row.retrying)
+            waits = int(row.future), False, oldest, int(row.retrying), waiting.get(name, 0) if row.future else 0
             found.counts.append(Count(name, _state(row.state), jobs, *waits))
-        else:
+        elif kind == "failure":
             cause, times = (as_str(row.category), as_str(row.error)), (row.first, row.last)
             found.failures.append(FailureGroup(name, State(as_str(row.state)), *cause, jobs, *times, int(row.id)))
     by_queue = attrgetter("queue", "state")
@@ -145,6 +150,14 @@ def _shown(state: State) -> str:
 
 def _state(shown: Any) -> State | Ending:
     return Ending.RETRIED if as_str(shown) == Ending.RETRIED else State(as_str(shown))
+
+
+def _waiting_sql(db: SqlContext) -> str:
+    return (
+        f"SELECT 'waiting', 'pending', queue, NULL, NULL, COUNT(*), 0, 0, NULL, NULL, 0 FROM rowlock_job"
+        f" WHERE {HAS_WAIT} AND {db.dialect.is_still(State.PENDING)} AND NOT {WAS_TRIED}"
+        f" AND run_at > {db.dialect.scan_now(db)} GROUP BY queue"
+    )
 
 
 def _failures_sql(db: SqlContext, state: State) -> str:

@@ -16,9 +16,10 @@ from rowlock.model.context import headers_of
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
+from rowlock.model.steps import waits_for
 from rowlock.model.validation import MAX_ID
 from rowlock.store import schema
-from rowlock.store.admin.by_state import IS_RETRIED, WAS_TRIED, among, newest, oldest
+from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, WAS_TRIED, among, newest, oldest
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.database import Database
 from rowlock.store.db import SqlContext, database_now
@@ -33,6 +34,8 @@ _SHOWN = [column for column in schema.job.c if column.name not in _HIDDEN]
 
 
 _PREFIX_LENGTH = 2_000
+_NO_WAIT = "(SELECT count(*) FROM rowlock_step w WHERE w.job_id = id AND w.status = 'waiting') = 0"
+"""The opposite of `HAS_WAIT`. PostgreSQL can scan all waits for each job in a NOT IN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,8 @@ class JobRecord:
     """With `cleanup=True`: armed from the first step, cancelled, timed_out or crashed while it cleans up, then done."""
     error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
+    waits_for: str | None = None
+    """What a pending job waits for in a step, such as "signal 'approval'". It stays until the job runs again."""
     progress: Progress | None = None
     """The progress that the last attempt reported. Only `jobs.get` loads it."""
     result_expires_at: datetime | None = None
@@ -241,8 +246,7 @@ def _conditions_of(conn: Connection, db: SqlContext, filter: Filter, name: str) 
     if name == "since":
         return [column("created_at", Instant) >= database_now(conn, db) - value]
     if name == "waiting":
-        steps = select(schema.step.c.job_id).where(schema.step.c.status == literal_column("'waiting'"))
-        return [literal_column(db.dialect.is_still(State.PENDING)), column("id", BigInteger).in_(steps)]
+        return [literal_column(db.dialect.is_still(State.PENDING)), literal_column(HAS_WAIT)]
     if name == "batch" and (jobs := filter.job_set(db)) is not None:
         return _in_set(conn, jobs)
     raise NotImplementedError(name)  # an ignored filter would select all jobs
@@ -253,7 +257,9 @@ def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
     run_at = column("run_at", Instant)
     if phase is Phase.DUE:
         return run_at <= now
-    return (run_at > now) & literal_column(WAS_TRIED if phase is Phase.RETRYING else f"NOT {WAS_TRIED}")
+    if phase is Phase.RETRYING:
+        return (run_at > now) & literal_column(WAS_TRIED)
+    return (run_at > now) & literal_column(f"NOT {WAS_TRIED} AND {HAS_WAIT if phase is Phase.WAITING else _NO_WAIT}")
 
 
 def state_of(record: JobRecord) -> State | Ending:
@@ -269,7 +275,7 @@ def phase_of(record: JobRecord, now: datetime) -> State | Phase | Ending:
     if record.run_at <= now:
         return Phase.DUE
     was_tried = record.attempt > 0 or record.error_category == ErrorCategory.RETRIED
-    return Phase.RETRYING if was_tried else Phase.SCHEDULED
+    return Phase.RETRYING if was_tried else Phase.WAITING if record.waits_for else Phase.SCHEDULED
 
 
 def _in_set(conn: Connection, jobs: JobSet) -> list[ColumnElement[bool]]:
@@ -280,14 +286,21 @@ def _in_set(conn: Connection, jobs: JobSet) -> list[ColumnElement[bool]]:
 
 
 def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
-    """Convert rows to `JobRecord`s, and load the error locations of failed jobs."""
+    """Convert rows to `JobRecord`s, and load the error locations of failed jobs, and the waits of pending ones."""
     located = {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT, ErrorCategory.RETRIED}
     failed = [row.id for row in rows if row.error_category in located]
     locations = locations_of(conn, failed) if failed else {}
-    return [_record(row, locations.get(row.id)) for row in rows]
+    step, waits = schema.step.c, dict[int, str]()
+    for ids in batched([row.id for row in rows if row.state == State.PENDING and not row.attempt], 1_000):
+        found = select(step.job_id, step.kind, step.name, step.signal_name).where(step.job_id.in_(ids))
+        waits |= {
+            id: waits_for(*wait)
+            for id, *wait in conn.execute(found.where(step.status == "waiting").order_by(step.number))
+        }
+    return [_record(row, locations.get(row.id), waits.get(row.id)) for row in rows]
 
 
-def _record(row: Row[Any], location: str | None) -> JobRecord:
+def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values = {name: as_str(value) for name, value in row._asdict().items()}
     values["state"] = State(values["state"])
-    return JobRecord(**values, error_location=location)
+    return JobRecord(**values, error_location=location, waits_for=wait)

@@ -96,7 +96,7 @@ def job(page: PageContext) -> Response:
     return page.render(
         "job.html",
         record=record,
-        phase="waiting" if why.reason is Reason.IN_STEP else phase,
+        phase=phase,
         summary=summary,
         details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),

@@ -13,6 +13,7 @@ from rowlock.admin.schemas.sums import sum_failures, sum_queues
 from rowlock.admin.schemas.survey import Sums, survey_all
 from rowlock.admin.status import Status, by_urgency, database_status, unreadable
 from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.settlement import Phase
 from rowlock.store.history import QUARTER, Period, history
 from rowlock.store.workers import live_slots
 from rowlock.web.chart import throughput
@@ -81,7 +82,7 @@ def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values
         problems=[(each, _address(page, each)) for each in problems],
         failures=[visible_failure(page.access, each) for each in groups],
         queues=queues,
-        pending={phase: sum(getattr(each, phase) for each in pending) for phase in ("due", "retrying", "scheduled")},
+        pending={phase: sum(getattr(each, phase) for each in pending) for phase in Phase},
         running=sum(each.running for each, _ in queues),
         oldest=min((each.oldest for each in pending if each.oldest), default=None),
         due_rows=sum(each.pending.due for each, _ in queues if each.table),

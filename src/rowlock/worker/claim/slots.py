@@ -289,7 +289,8 @@ class Slots:
         for hook in self.hooks.after_settlement:
             hook(attempt.record)
         if self.resources.emits_settled:
-            self._emit("settled", attempt, outcome, state=state)
+            waits_for = settlement.waits_for if outcome == "snooze" else None
+            self._emit("settled", attempt, outcome, state=state, waits_for=waits_for)
         if state is State.BLOCKED:
             attempt.series.count_blocked(str(settlement.category))
         if state is State.DEAD or state is State.BLOCKED:

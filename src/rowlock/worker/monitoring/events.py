@@ -87,6 +87,8 @@ class Event:
     """Whether `id` is that of a row in a queue table. Then `job` is the subscription's name."""
     attempt_id: str | None = None
     """The `ctx.attempt_id` of the attempt that the event is about."""
+    waits_for: str | None = None
+    """For `settled`, what a step of the job now waits for, such as "signal 'approval'". The outcome is then snooze."""
 
 
 class Events:

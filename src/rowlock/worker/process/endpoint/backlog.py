@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Phase, State
 from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
@@ -31,7 +31,7 @@ TIMEOUT_S = 3.0
 LOST_S = 60.0
 """A count that runs longer than this is considered hung, and a new one starts."""
 STATES = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED)
-KINDS: tuple[str, ...] = ("due", "retrying", "scheduled", "running", "dead", "blocked")
+KINDS: tuple[str, ...] = ("due", "retrying", "waiting", "scheduled", "running", "dead", "blocked")
 
 
 class _Reading(NamedTuple):
@@ -137,9 +137,8 @@ def metrics_of(found: Collection[Count], queues: Collection[str] = ()) -> list[M
         if each.state is not State.PENDING:
             numbers[each.queue, str(each.state)] += each.count
             continue
-        numbers[each.queue, "due"] += each.due
-        numbers[each.queue, "retrying"] += each.retrying
-        numbers[each.queue, "scheduled"] += each.scheduled
+        for phase in Phase:
+            numbers[each.queue, phase.value] += getattr(each, phase)
         if each.oldest is not None:
             ages[each.queue] = max(ages[each.queue], (now - each.oldest).total_seconds())
     records = tuple(Sample({"queue": queue, "state": kind}, count) for (queue, kind), count in numbers.items())
