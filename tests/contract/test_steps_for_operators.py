@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import enum
+import html
+import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
 
 from rowlock import App, Context, JobGroup, Published, Signal, Snooze
@@ -230,6 +235,7 @@ def test_a_job_that_waits_is_called_waiting_everywhere(
     app.on("settled")(AttemptLog())
     caplog.set_level("INFO", "rowlock")
     monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)
     waits = {
         "signal": "signal 'review'",
         "sleep": "the end of sleep 'rest'",
@@ -253,3 +259,56 @@ def test_a_job_that_waits_is_called_waiting_everywhere(
         t.advance(days=2)
         assert [(each.due, each.waiting, each.scheduled) for each in app.status().databases] == [(3, 2, 0)]
         assert t.jobs.cancel(state="waiting").count == 2
+
+
+class Reason(enum.Enum):
+    TOO_DEAR = "too dear"
+
+
+@dataclass
+class Decision:
+    ok: bool
+    reason: Reason | None = None
+
+
+class Webhook(pydantic.BaseModel, extra="allow"):
+    kind: str = pydantic.Field(alias="type")
+
+
+@pytest.mark.databases("sqlite", reason="U18: the page's queries are tested above")
+def test_the_page_of_a_waiting_job_has_bars_and_explains_its_forms(
+    app_factory: Callable[..., App], jobs: JobGroup
+) -> None:  # contract: U18
+    decided, _others = Signal[Decision]("decided"), (Signal[Webhook]("hook"), Signal[None]("ping"), Signal[App]("bad"))
+
+    @jobs.job(name="order", max_attempts=1, timeout=30)
+    def order(ctx: Context) -> None:
+        ctx.sleep("rest", "1h")
+        ctx.step("charge", str)
+        ctx.wait_signal("decision", decided, timeout="3d")
+
+    app = app_factory(jobs)
+    with TestApp(app) as t:
+        path = f"/jobs/{order.enqueue().id}"
+        for hours in (1, 3):
+            t.drain()
+            t.advance(hours=hours)
+        ada = Visitor(app.dashboard(authorize=by_name), "ada")
+        page = html.unescape(ada.get(path).text)
+        bars = [tuple(map(float, each)) for each in re.findall(r'<rect x="([0-9.]+)%" width="([0-9.]+)%"', page)]
+        assert bars == [(0, 25), (25, 0.8), (25, 75)]
+        assert 'Type: {"ok": bool, "reason": "too dear" | None}' in ada.text(path)
+        assert all(f'data-type="{each}"' in page for each in ('{"type": str, …}', "null"))
+
+        refused = ada.post(path, signal="hook", value='{"type": 7}', once="form 1")
+        page = html.unescape(refused.text)
+        assert (refused.status_code, app.audit.list(action="signal").items) == (400, [])
+        for words in ("Webhook.type", 'name="value" value="{"type": 7}"', '…}" selected>hook'):
+            assert words in page
+        assert "form 1" not in page  # or the corrected form would be ignored
+
+        assert "Change time" not in ada.text(path)
+        assert ("Run at" in ada.text(f"{path}/update"), "Priority" in ada.text(f"{path}/update")) == (False, True)
+        later = order.using(delay="1d").enqueue().id
+        assert ada.post(f"/jobs/{later}/update", run_at="0001-01-01T00:00").status_code == 400
+        assert t.jobs.get(later).run_at > t.now

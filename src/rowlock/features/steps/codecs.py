@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache, partial
 from types import FunctionType
@@ -10,6 +11,7 @@ from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_overload
 
 from rowlock.errors import ArgumentError, DeclarationError, EncodeError
 from rowlock.model.payload.codec import WireType, wire_type
+from rowlock.model.payload.signature_changes import with_fields
 from rowlock.model.payload.standard_value import STANDARD
 from rowlock.model.signature import is_outcome_type, members_of, names_around, resolve_annotation
 from rowlock.model.steps import Published, Signal
@@ -43,6 +45,15 @@ def signal_codec(signal: Signal[Any]) -> WireType[Any]:
         raise ArgumentError(f'The signal is {shown(signal)}. Pass a Signal, such as Signal[bool]("approval").')
     value_type = _value_type(signal)
     return json_codec() if value_type is type(None) else _codec(value_type, f"signal {signal.name!r}")
+
+
+def signal_type(signal: Signal[Any]) -> str:
+    """Return the type of a signal's values with its fields, or why it has none, for a person who writes JSON."""
+    try:
+        schema = json.loads(signal_codec(signal).schema)
+    except DeclarationError as error:
+        return str(error)
+    return "null" if _value_type(signal) is type(None) else with_fields(schema)
 
 
 def encode_signal(signal: Signal[Any], value: object, max_bytes: int) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import importlib
+import inspect
 import sys
 from contextlib import suppress
 from operator import attrgetter
@@ -31,6 +32,13 @@ def is_open_model(cls: Any) -> bool:
 def origin_of(cls: Any) -> Any:
     """Return a model class without its type arguments."""
     return cls.__pydantic_generic_metadata__["origin"] or cls
+
+
+def described(cls: Any) -> str:
+    """Return the declared fields of an open model, such as `{"ok": bool, …}`, or the type of its root."""
+    hints = {each.alias or name: inspect.formatannotation(each.annotation) for name, each in cls.model_fields.items()}
+    fields = "".join(f'"{name}": {hint}, ' for name, hint in hints.items())
+    return hints["root"] if cls.__pydantic_root_model__ else f"{{{fields}…}}"
 
 
 def fields_of(model: Any) -> dict[str, Any]:
@@ -73,8 +81,8 @@ def from_json(cls: Any, raw: Any) -> Any:
     try:
         return cls.model_validate_json(msgspec.json.encode(raw))
     except sys.modules["pydantic"].ValidationError as error:
-        first = error.errors()[0]
-        path = "".join(f".{name}" for name in first["loc"][:1] if name in cls.model_fields)
+        first, declared = error.errors()[0], [each.alias or name for name, each in cls.model_fields.items()]
+        path = "".join(f".{name}" for name in first["loc"][:1] if name in declared)
         raise TypeMismatch(f"isn't valid ({first['type']})").under(path) from None
     except Exception as error:  # noqa: BLE001 - a validator of the user's may raise anything
         raise TypeMismatch(f"a validator of {cls.__name__} raised {type(error).__qualname__}") from None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from rowlock.model.payload.fingerprint import ABSENT
@@ -43,24 +43,25 @@ def _field_changes(old: dict[str, Any], new: dict[str, Any], prefix: str) -> Ite
         yield from _changes(before, after, prefix + name)
 
 
-def _type_name(schema: Any) -> str:
+def _type_name(schema: Any, inside: Callable[[Any], str] | None = None) -> str:
     """Return a schema in the style of an annotation. A class is "object", because schemas don't have its name."""
+    inside = inside or _type_name
     if isinstance(schema, str):
         return "Any" if schema == "json" else schema
     kind, inner = schema[:2]
     match kind:
         case "optional":
-            name = f"{_type_name(inner)} | None"
+            name = f"{inside(inner)} | None"
         case "list" | "set":
-            name = f"{kind}[{_type_name(inner)}]"
+            name = f"{kind}[{inside(inner)}]"
         case "tuple of":
-            name = f"tuple[{_type_name(inner)}, ...]"
+            name = f"tuple[{inside(inner)}, ...]"
         case "tuple":
-            name = f"tuple[{', '.join(map(_type_name, inner))}]"
+            name = f"tuple[{', '.join(map(inside, inner))}]"
         case "dict":
-            name = f"dict[{_type_name(schema[2]) if schema[2:] else 'str'}, {_type_name(inner)}]"
+            name = f"dict[{inside(schema[2]) if schema[2:] else 'str'}, {inside(inner)}]"
         case "union":
-            name = " | ".join(map(_type_name, inner))
+            name = " | ".join(map(inside, inner))
         case "tagged":
             name = " | ".join(inner)
         case "enum" | "literal":
@@ -72,3 +73,16 @@ def _type_name(schema: Any) -> str:
         case _:
             name = "object"
     return name
+
+
+def with_fields(schema: Any) -> str:
+    """Return a schema with the JSON of its classes and enums spelled out, for a person who has to write a value."""
+    match schema:
+        case ["record", fields]:
+            return "{" + ", ".join(f'"{name}": {with_fields(each)}' for name, each in fields.items()) + "}"
+        case ["tagged", members]:
+            return " | ".join(f'{{"{tag}": {with_fields(each)}}}' for tag, each in members.items())
+        case ["enum" | "literal" as kind, values]:
+            return " | ".join(map(json.dumps, values.values() if kind == "enum" else values))
+        case _:
+            return f"{with_fields(schema[1])} ({ABSENT})" if schema[0] == ABSENT else _type_name(schema, with_fields)

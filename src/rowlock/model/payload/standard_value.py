@@ -105,7 +105,7 @@ def open_model_shape(cls: Any) -> Shape:
     def decode(raw: Any) -> Any:
         return checked(_untag(raw)) if type(raw) is dict and raw.keys() == {_MODEL} else _load(cls, raw)
 
-    return Shape("pydantic", encode, decode, lambda _outer: ["pydantic", origin.__name__])
+    return Shape("pydantic", encode, decode, lambda _outer: ["pydantic", models.described(cls)])
 
 
 STANDARD = Shape("standard", lambda value: JSON.encode(_tag(value)), _untag, JSON.schema)

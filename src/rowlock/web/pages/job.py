@@ -10,14 +10,17 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_by
+from rowlock.errors import ArgumentError
 from rowlock.features.batches import sql as batch_store
 from rowlock.features.debounce.successors import arguments_after
+from rowlock.features.steps.codecs import signal_type
 from rowlock.features.steps.inspection import of_job
 from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.steps import declared_signals, run_number
+from rowlock.model.validation import with_stop
 from rowlock.store.admin import audit
 from rowlock.store.admin.explain import Reason
 from rowlock.store.admin.records import JobRecord, phase_of
@@ -65,8 +68,8 @@ def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Timelin
     return steps
 
 
-def job(page: PageContext) -> Response:
-    """Show one record: what happened, what happens next, and its attempts."""
+def job(page: PageContext, refusal: str | None = None) -> Response:
+    """Show one record: what happened, what happens next, and its attempts. `refusal` is the signal form's error."""
     id, records = int(page.path["id"]), page.views.jobs
     found = records.get(id, database=page.database)
     record = visible_record(page.access, found)
@@ -86,7 +89,8 @@ def job(page: PageContext) -> Response:
         if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
             stored["Arguments of its successor"] = readable(newer)
     saved = page.db.run(of_job, id, values=bool(stored))
-    phase = phase_of(record, page.db.run(database_now))
+    now = page.db.run(database_now)
+    phase = phase_of(record, now)
     # Replaying a job that this program can't run would only block it again.
     cannot_run = why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
     actions = [] if phase is Ending.RETRIED else actions_for(record.state, is_due=phase is Phase.DUE)
@@ -95,6 +99,9 @@ def job(page: PageContext) -> Response:
     can_signal = page.access.act and record.state is not State.SUCCEEDED and bool(saved.steps or saved.unfinished)
     return page.render(
         "job.html",
+        400 if refusal else 200,
+        refusal=refusal,
+        now=record.finished_at or now,
         record=record,
         phase=phase,
         summary=summary,
@@ -102,7 +109,7 @@ def job(page: PageContext) -> Response:
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
         timeline=saved.steps[-SHOWN_STEPS:],
-        signals=sorted({each.name for each in declared_signals}) if can_signal else [],
+        signals={each.name: signal_type(each) for each in declared_signals} if can_signal or refusal else {},
         awaited=why.facts.get("signal"),
         run_number=run_number(headers_of(found.headers)),
         stored=stored,
@@ -123,5 +130,8 @@ def change_signals(page: PageContext) -> Response:
     if (unread := whole_number(page.param("discard"))) is not None:
         steps.discard_signal(id, unread, by=page.by, database=page.database)
         return page.redirect(f"/jobs/{id}", "The signal was discarded.")
-    steps.signal(id, name, page.param("value") or "null", by=page.by, database=page.database)
+    try:
+        steps.signal(id, name, page.param("value") or "null", by=page.by, database=page.database)
+    except ArgumentError as error:
+        return job(page, f"Nothing was sent, because {with_stop(error)}")
     return page.redirect(f"/jobs/{id}", f"The signal {name!r} was sent.")

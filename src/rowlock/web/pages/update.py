@@ -7,6 +7,10 @@ from datetime import UTC, datetime
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from rowlock.model.enqueue_options import EARLIEST
+from rowlock.model.settlement import Phase
+from rowlock.store.admin.records import phase_of
+from rowlock.store.db import database_now
 from rowlock.web.page import PageContext
 from rowlock.web.pages.parameters import whole_number
 
@@ -17,7 +21,10 @@ def form(page: PageContext) -> Response:
         raise HTTPException(
             403, f"{page.access.name} has read-only access. Ask an administrator for permission to make changes."
         )
-    return page.render("update.html", record=page.views.jobs.get(page.path["id"], database=page.database))
+    record = page.views.jobs.get(page.path["id"], database=page.database)
+    return page.render(
+        "update.html", record=record, is_waiting=phase_of(record, page.db.run(database_now)) is Phase.WAITING
+    )
 
 
 def update(page: PageContext) -> Response:
@@ -29,6 +36,8 @@ def update(page: PageContext) -> Response:
         run_at = None if time is None else datetime.fromisoformat(f"{time}Z").astimezone(UTC)
     except ValueError:
         raise HTTPException(400, "Enter the time in UTC, such as 2027-01-31T09:00.") from None
+    if run_at is not None and run_at < EARLIEST:  # it would mean now
+        raise HTTPException(400, f"The year {run_at.year} is long past. Enter all four digits of the year.")
     priority = whole_number(page.param("priority"))
     page.views.jobs.update(
         id, run_at=run_at, delay=page.param("delay"), priority=priority, by=page.by, database=page.database

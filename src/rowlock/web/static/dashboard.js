@@ -15,7 +15,9 @@ document.addEventListener("htmx:after:request", (event) => {
 document.addEventListener("htmx:error", () => document.body.classList.add("stale"));
 
 document.addEventListener("change", (event) => {
-  if (event.target.id === "all") {
+  if (event.target.name === "signal") {
+    document.querySelector("#signal-type").textContent = event.target.selectedOptions[0].dataset.type;
+  } else if (event.target.id === "all") {
     for (const each of document.querySelectorAll('#chosen input[name="id"]')) each.checked = event.target.checked;
   }
 });
