@@ -154,6 +154,7 @@ def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
             "rerun",
             "update",
             "signal",
+            "discard_signal",
             "pause",
             "resume",
             "accept",

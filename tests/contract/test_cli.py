@@ -214,15 +214,25 @@ def test_counts_keep_due_and_scheduled_apart(cli: Cli, news: Any) -> None:
             "state": "pending",
             "count": 4,
             "retrying": 0,
+            "waiting": 0,
             "scheduled": 1,
             "estimated": False,
             "due": 3,
         },
-        {"queue": "mail", "state": "pending", "count": 1, "retrying": 0, "scheduled": 0, "estimated": False, "due": 1},
+        {
+            "queue": "mail",
+            "state": "pending",
+            "count": 1,
+            "retrying": 0,
+            "waiting": 0,
+            "scheduled": 0,
+            "estimated": False,
+            "due": 1,
+        },
     ]
     assert [line.split() for line in cli("jobs", "counts").out.splitlines()[1:]] == [
-        ["default", "pending", "4", "3", "0", "1"],
-        ["mail", "pending", "1", "1", "0", "0"],
+        ["default", "pending", "4", "3", "0", "0", "1"],
+        ["mail", "pending", "1", "1", "0", "0", "0"],
     ]
 
 

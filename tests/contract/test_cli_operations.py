@@ -184,7 +184,16 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
     assert (found["mail"]["workers"], found["mail"]["table"]) == (4, None)
     assert found["mail"]["counts"][0].pop("oldest").endswith("Z")
     assert found["mail"]["counts"] == [
-        {"queue": "mail", "state": "pending", "count": 3, "retrying": 0, "scheduled": 0, "estimated": False, "due": 3}
+        {
+            "queue": "mail",
+            "state": "pending",
+            "count": 3,
+            "retrying": 0,
+            "waiting": 0,
+            "scheduled": 0,
+            "estimated": False,
+            "due": 3,
+        }
     ]
     assert (found["other"]["paused_at"], found["other"]["workers"]) == (None, None)
     lines = [line.split() for line in cli("queues", "list").out.splitlines()]

@@ -108,7 +108,7 @@ def test_records_by_state_filter_and_page(shop: App, ada: Visitor, table: JobTab
     letters(shop, table, 55, key=None)
     [id] = table.add(key="order:7", queue="billing")
     table.add(queue="billing")
-    assert "Due 2 Retrying Scheduled Running Succeeded Dead 55" in ada.text("/jobs")
+    assert "Due 2 Retrying Waiting Scheduled Running Succeeded Dead 55" in ada.text("/jobs")
     assert f"a {id} due order:7" in ada.text("/jobs?state=pending&key=order:7&queue=billing")
     assert "No job matches" in ada.text("/jobs?key=order:8")
     assert "No job is running" in ada.text("/jobs?state=running")

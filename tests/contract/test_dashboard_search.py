@@ -103,7 +103,7 @@ def test_tab_counts_follow_the_filter(ada: Visitor, table: JobTable) -> None:  #
         table.add(3, job=name, queue=name, run_at=later)
         table.dead(4, job=name, queue=name)
     for query in ("job=hit", "queue=hit", "search=HIT", "search=hit&state=retrying", "job=hit&since=1d&state=running"):
-        assert "Due 60 Retrying 2 Scheduled 3 Running Succeeded Dead 4 Blocked" in ada.text(f"/jobs?{query}")
+        assert "Due 60 Retrying 2 Waiting Scheduled 3 Running Succeeded Dead 4 Blocked" in ada.text(f"/jobs?{query}")
     assert "Filters need the whole name" in ada.text("/jobs?job=hi&state=blocked")
     assert "Filters need the whole name" not in ada.text("/jobs?job=hit&state=blocked")
 
@@ -120,7 +120,7 @@ def test_batches_and_workers_link_to_their_jobs(
     assert listed(ada, f"/batches/{batch.id}") == members
     for path in ("/batches", f"/batches/{batch.id}"):
         assert listed(ada, link(ada, path, "2")) == members[:2]
-    assert "Due 3 Retrying Scheduled Running Succeeded Dead 2" in ada.text(link(ada, "/batches", "2"))
+    assert "Due 3 Retrying Waiting Scheduled Running Succeeded Dead 2" in ada.text(link(ada, "/batches", "2"))
     assert "open 3 0 2 0 0" in ada.text("/batches")
     monkeypatch.setattr("rowlock.features.batches.sql.LIST_COUNTED", 2)
     assert "open 1+ 0+ 2+" in ada.text("/batches")

@@ -126,9 +126,9 @@ BUGS: list[Mutant] = [
         Change(f"{FEATURES}/steps/waking.py", "NOT_RUNNING = (", "NOT_RUNNING = (State.RUNNING, "),
         Change(  # widens the race for a third of the jobs
             f"{FEATURES}/steps/waits.py",
-            "        self._journal.leave(Snooze(",
+            "        self._journal.leave(Waits(",
             "        __import__('time').sleep(0 if self._journal.record.id % 3 else 1)\n"
-            "        self._journal.leave(Snooze(",
+            "        self._journal.leave(Waits(",
         ),
     ),
 ]
@@ -137,7 +137,7 @@ BUGS: list[Mutant] = [
 BUGS += [
     bug(
         "snooze: uses up an attempt",
-        Change("src/rowlock/model/settlement.py", "delay_ms=whole_ms(delay), refund=True", "delay_ms=whole_ms(delay)"),
+        Change("src/rowlock/model/settlement.py", "whole_ms(delay), refund=True", "whole_ms(delay)"),
     ),
     bug(
         "backoff: the pause doesn't double",
