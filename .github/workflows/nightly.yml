@@ -40,13 +40,14 @@ jobs:
       options: --init --shm-size=4g
     timeout-minutes: 45
     # A pre-release that breaks Rowlock fails the nightly run, but doesn't hold up a release.
-    continue-on-error: ${{ matrix.leg == 'sqlalchemy' && github.ref_type == 'tag' }}
+    continue-on-error: ${{ (matrix.leg == 'sqlalchemy' || matrix.leg == 'celery') && github.ref_type == 'tag' }}
     strategy:
       fail-fast: false
       matrix:
         leg:
           - lowest
           - sqlalchemy # its newest release or pre-release
+          - celery # the same
           - python=3.11 # the Python legs use the newest dependencies, not the lock file
           - python=3.15
           - postgresql=13

@@ -27,7 +27,7 @@ from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
 from rowlock import App, Context, State, adapters, current_context
-from rowlock.celery import attach, checks
+from rowlock.celery import attach
 from rowlock.errors import (
     ArgumentError,
     DatabaseUnavailable,
@@ -551,13 +551,6 @@ def test_what_cant_work_is_refused(settings, options, advice, monkeypatch):
         app.validate()
     with pytest.raises(EncodeError, match=r"pickle|protocol"):
         celery.send_task("x", serializer="pickle", ignore_result=True)
-
-
-def test_a_celery_without_an_internal_is_refused(monkeypatch):
-    # contract: Y6
-    monkeypatch.delattr("celery.app.trace.build_tracer")
-    with pytest.raises(DeclarationError, match=r"has no celery\.app\.trace:build_tracer"):
-        checks.require_internals(Celery(fixups=[], set_as_current=False))
 
 
 @on_sqlite

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from rowlock.errors import DatabaseUnavailable, LoginRefused
 from support.databases import Database
 from support.starting import prepare
 from support.urls import plain
+from support.zygote import run_python
 
 CHANGES = [{"username": "rl_nobody", "password": "S3CR3T"}, {"database": "rl_nowhere"}]
 
@@ -47,3 +49,37 @@ def test_a_server_that_is_not_there_is_an_outage(app_factory: Callable[..., App]
     app = app_factory(migrate=False, url=plain(url))
     with pytest.raises(DatabaseUnavailable):
         app.migrate()
+
+
+UNREADABLE = """
+import asyncio, os, sys
+from rowlock import App
+from sqlalchemy.ext.asyncio import create_async_engine
+
+def kind(url):
+    try:
+        app = App(create_async_engine(url) if "+asyncpg" in url else url)
+        asyncio.run(app.amigrate()) if "+asyncpg" in url else app.migrate()
+    except Exception as error:
+        return type(error).__name__
+
+folder = sys.argv[1]
+urls = [
+    "postgresql+asyncpg://shop@127.0.0.1:1/shop",
+    f"postgresql://shop@/shop?host={folder}/closed",
+    f"mysql://shop@localhost/shop?unix_socket={folder}/closed/socket",
+    f"sqlite:///{folder}/closed/data/shop.db",
+]
+print(*map(kind, urls))  # this also imports the drivers, which another user may not be able to read
+os.mkdir(f"{folder}/closed", 0)
+if os.getuid() == 0:
+    os.setuid(65534)
+print(*map(kind, urls))
+"""
+
+
+@pytest.mark.rest
+def test_a_file_that_this_user_cant_open_is_no_outage(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(UNREADABLE)
+    done = run_python("program.py", tmp_path, folder=tmp_path, HOME=f"{tmp_path}/closed")
+    assert done.stdout.split() == ["DatabaseUnavailable"] * 4 + ["LoginRefused"] * 4, done.stderr

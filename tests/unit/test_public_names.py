@@ -17,6 +17,7 @@ import pytest
 
 import rowlock
 from rowlock import App, Context, JobGroup, adapters, otel, public, sentry, testing, types
+from rowlock.celery.internals import INTERNALS
 from rowlock.flask import Rowlock
 from rowlock.model.context import ProcessContext
 from rowlock.worker.process.signals import Signals
@@ -95,9 +96,8 @@ def test_an_operator_method_is_async_only_to_join_a_transaction_or_for_a_web_req
 def test_the_celery_adapter_uses_only_public_names() -> None:
     # contract: Y6
     public_modules = ("rowlock", "rowlock.adapters", "rowlock.django", "rowlock.errors", "rowlock.types")
-    of_others = {"_context", "_fixups", "_get_backend", "_lookup", "_pool", "_producer_pool"}  # Celery's and kombu's
-    of_others |= {"_get_running_loop", "_exit", "_getframe", "_replace", "_already_cancelled", "_already_revoked"}
-    of_others |= {"_accepted", "_cache", "_time_accepted", "_write_to"}  # the pool's
+    of_others = {name for names in INTERNALS.values() for name in names.split()}
+    of_others |= {"_get_running_loop", "_exit", "_getframe", "_replace"}  # the standard library's
     nodes = [
         node for path in (ROOT / "src/rowlock/celery").glob("*.py") for node in ast.walk(ast.parse(path.read_bytes()))
     ]

@@ -11,7 +11,7 @@ from celery import Celery
 import rowlock
 import rowlock.django
 from rowlock import adapters
-from rowlock.celery import checks, results, transport
+from rowlock.celery import checks, internals, results, settings, transport
 from rowlock.celery.chords import stuck_chords
 from rowlock.celery.control import Control
 from rowlock.celery.message import Stored
@@ -55,7 +55,7 @@ class Adapter:
             raise DeclarationError(f"{app!r} isn't a rowlock.App. Call attach(celery, app).")
         if event_broker is not None and not (isinstance(event_broker, str) and "://" in event_broker):
             raise DeclarationError('`event_broker` must be the URL of a broker, such as "redis://localhost:6379/0".')
-        checks.require_internals(celery)
+        internals.require()
         if earlier := vars(celery).get("rowlock"):
             if earlier._app is app:  # noqa: SLF001
                 return
@@ -111,6 +111,8 @@ class Adapter:
         self.jobs.declare_all()
         self.revocations.declare()
         if is_first:
+            internals.warn_of_newer()
+            settings.warn_of_ignored(celery)
             limits = {f"The time limit of task {name!r}": task.time_limit for name, task in celery.tasks.items()}
             default = celery.conf.task_time_limit
             own = {what: limit for what, limit in limits.items() if limit != default}

@@ -1,4 +1,4 @@
-"""Refuses the Celery versions and the configurations that can't work with Rowlock, or warns of them."""
+"""Refuses the configurations that can't work with Rowlock, or warns of them."""
 
 from __future__ import annotations
 
@@ -6,35 +6,15 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-import celery as celery_package
 from celery import bootsteps
 from kombu.utils.imports import symbol_by_name
 
 from rowlock.celery.task_jobs import TaskJobs
 from rowlock.errors import DeclarationError
 
-_INTERNALS = (
-    "billiard.pool:ApplyResult._write_to",
-    "celery.app.trace:build_tracer",
-    "celery.worker.request:Request._context",
-    "celery.worker.request:Request._already_cancelled",
-    "celery.worker.request:Request._already_revoked",
-)
-_OF_APPLICATION = ("_get_backend", "_fixups", "_pool")
 _USE_OTHER_POOL = 'Use "prefork", "threads" or "solo".'
 MAX_SLOTS = 256
 log = logging.getLogger("rowlock")
-
-
-def require_internals(celery: Any) -> None:
-    """Raise DeclarationError if this Celery lacks one of the names that aren't public, but that the adapter uses."""
-    missing = [f"Celery.{name}" for name in _OF_APPLICATION if not hasattr(celery, name)]
-    missing += [name for name in _INTERNALS if not _exists(name)]
-    if missing:
-        raise DeclarationError(
-            f"Rowlock can't run the tasks of Celery {celery_package.__version__}, which has no {missing[0]}. Install "
-            "the version that `pip install 'rowlock[celery]'` chooses."
-        )
 
 
 def refuse_unsupported(celery: Any) -> None:
@@ -97,12 +77,3 @@ def _problems(celery: Any) -> Iterator[str]:
             )
     if str(celery.backend_cls or conf.result_backend).startswith(("rpc", "amqp")):
         yield ('The result backend "rpc" needs a broker. Use a database, as in result_backend = "db+postgresql://…".')
-
-
-def _exists(name: str) -> bool:
-    module, _, path = name.partition(":")
-    try:
-        found = symbol_by_name(f"{module}:{path.partition('.')[0]}")
-    except (ImportError, AttributeError):
-        return False
-    return "." not in path or hasattr(found, path.partition(".")[2])

@@ -45,6 +45,7 @@ _BAD_TLS = re.compile(
     r"|(SSL|TLS)( connection)? (is )?required|TLS settings|insecure transport",
     re.IGNORECASE,
 )
+_NO_ACCESS = re.compile(r"\[Errno 13\]|: Permission denied|socket '.*' \(13\)")  # Python, libpq and mysqlclient
 _BAD_OPTION = re.compile(
     r"invalid connection option|invalid \S+ value|unexpected keyword argument|bad value for"
     r"|unrecognized configuration parameter|unsupported startup parameter|parameter must be one of"
@@ -88,6 +89,8 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
     look_at = None
     if _BAD_OPTION.search(reason):
         look_at = "the options in its URL"
+    elif _NO_ACCESS.search(reason):
+        look_at = "that the user of this process may open the socket, the TLS files and the folder in HOME"
     elif _BAD_TLS.search(reason.replace(db.url.host or "", "")):  # a host may be called "certificates"
         look_at = "its TLS options and the server's certificate"
     elif _BAD_LOGIN.search(reason):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import sys
+from pathlib import Path
 
 from sqlalchemy.engine import URL
 
@@ -78,7 +79,17 @@ def _suits_asyncpg(url: URL) -> bool:
         and url.query.get("sslmode") in (None, "disable", "prefer", "require")
         and not any(name.startswith(LIBPQ_VARIABLES) for name in os.environ)
         and importlib.util.find_spec("asyncpg") is not None
+        and _may_look_for_keys()
     )
+
+
+def _may_look_for_keys() -> bool:
+    """Return whether asyncpg may look for keys. After `celery worker --uid`, HOME is still that of root."""
+    try:
+        Path("~/.postgresql/postgresql.key").expanduser().stat()
+    except (OSError, RuntimeError) as error:
+        return not isinstance(error, PermissionError)
+    return True
 
 
 def _for_libpq(url: URL) -> URL:

@@ -33,8 +33,11 @@ def unusable(url: URL, error: str) -> str | None:
         return f"the path, because {file} isn't a SQLite database"
     if any(url.query.get(name) == value for name, value in READ_ONLY) and file.exists():
         return f"its URL, which opens {file} read-only"
-    if not folder.is_dir():
-        return None  # may be temporary, such as a volume that isn't mounted yet
+    try:
+        if not folder.is_dir():
+            return None  # may be temporary, such as a volume that isn't mounted yet
+    except PermissionError:
+        return f"the permissions of the directories above {folder}, which this user can't enter"
     if not os.access(folder, os.W_OK | os.X_OK):
         return f"the permissions of the directory {folder}, which this user can't write to"
     if file.exists() and not os.access(file, os.R_OK | os.W_OK):

@@ -1,0 +1,91 @@
+"""The warning of Celery's settings that have no effect on Rowlock."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from celery.app.defaults import DEFAULTS
+from kombu import Exchange, Queue
+
+from rowlock import App
+from rowlock.celery import attach
+
+
+@pytest.fixture
+def named(monkeypatch, caplog):
+    """`named(settings)` returns the names in each warning."""
+
+    def of(settings: dict[str, object], namespace: str | None = None) -> list[list[str]]:
+        monkeypatch.setattr("celery._state.default_app", None)
+        celery = Celery("shop", fixups=[], set_as_current=False)
+        celery.config_from_object(SimpleNamespace(**settings), namespace=namespace)
+        attach(celery, app := App("sqlite:///never.db"))
+        app.validate()
+        app.validate()
+        assert "S3CR3T" not in caplog.text
+        return [each.args[0].split(", ") for each in caplog.records if each.module == "settings"]
+
+    return of
+
+
+def test_common_settings_get_no_warning(named) -> None:
+    # contract: Y6
+    settings = {
+        "broker_url": "redis://localhost",
+        "broker_connection_retry_on_startup": True,
+        "broker_connection_max_retries": None,
+        "broker_transport_options": {"visibility_timeout": 60, "queue_order_strategy": "round_robin"},
+        "task_acks_late": True,
+        "task_queues": [Queue("a", max_priority=9), Queue("b", Exchange("b", "topic"), "b.#")],
+        "task_queue_max_priority": 5,
+        "task_routes": {"x": "a"},
+        "worker_prefetch_multiplier": 1,
+        "worker_pool_restarts": False,  # the default
+        "result_expires": 60,
+    }
+    assert named(settings) == []
+
+
+def test_one_warning_names_all_other_settings(named) -> None:
+    # contract: Y6
+    queues = [
+        Queue("a", queue_arguments={"x-dead-letter-exchange": "dead"}, message_ttl=5),
+        Queue("b", Exchange("b", "x-delayed-message", arguments={"alternate-exchange": "c"})),
+        Queue("c", consumer_arguments={"x-priority": 1}),
+    ]
+    settings = {
+        "broker_connection_max_retries": 3,
+        "broker_connection_retry_on_startup": False,
+        "broker_transport_options": {"queue_order_strategy": "priority", "predefined_queues": {"key": "S3CR3T"}},
+        "task_publish_retry_policy": {"max_retries": 50},
+        "task_queues": queues,
+        "worker_pool_restarts": True,
+    }
+    of_queues = ("alternate-exchange", "consumer_arguments", "exchange", "message_ttl", "x-dead-letter-exchange")
+    assert named(settings) == [
+        [
+            "broker_connection_max_retries",
+            "broker_connection_retry_on_startup",
+            "broker_transport_options.predefined_queues",
+            "broker_transport_options.queue_order_strategy",
+            "task_publish_retry_policy",
+            *(f"task_queues.{name}" for name in of_queues),
+            "worker_pool_restarts",
+        ]
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "namespace"), [("CELERY_WORKER_POOL_RESTARTS", "CELERY"), ("CELERYD_POOL_RESTARTS", None)]
+)
+def test_djangos_and_the_old_names_count(named, name: str, namespace: str | None) -> None:
+    # contract: Y6
+    assert named({name: True}, namespace) == [["worker_pool_restarts"]]
+
+
+def test_a_setting_of_a_later_celery_is_named(named, monkeypatch) -> None:
+    # contract: Y6
+    monkeypatch.setitem(DEFAULTS, "worker_fair_queues", None)
+    assert named({"worker_fair_queues": True}) == [["worker_fair_queues"]]
