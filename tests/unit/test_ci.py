@@ -61,7 +61,7 @@ def test_the_workflows_run_every_suite_and_every_version() -> None:
     on_github = [listed(f".github/workflows/{name}.yml", r"part: \[(.*)\]") for name in ("ci", "nightly")]
     assert sorted(itertools.chain(*on_github)) == sorted(parts)
     legs = listed(".github/workflows/nightly.yml", r"^ {10}- (\S+)")
-    assert legs == listed(".ci/matrix", r'^all="(.*)"') | {"sqlalchemy"}
+    assert legs == listed(".ci/matrix", r'^all="(.*)"') | {"sqlalchemy", "celery"}
 
 
 def test_main_runs_the_first_variant_of_each_claim_form_and_handler_kind() -> None:
