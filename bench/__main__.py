@@ -15,7 +15,19 @@ from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import continuation, django_backends, idle, job_kinds, notify, pages, schedules, snapshot, steps, tenants
+from bench import (
+    continuation,
+    django_backends,
+    idle,
+    idle_tenants,
+    job_kinds,
+    notify,
+    pages,
+    schedules,
+    snapshot,
+    steps,
+    tenants,
+)
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
 from bench.places import Place, persistent_place, place
@@ -213,6 +225,15 @@ def _tenants(here: Place, options: argparse.Namespace, results: Results) -> None
             results.add(here.kind, "tenants", {"path": path, "schemas": schemas}, {"ms": ms}, text)
 
 
+def _idle_tenants(here: Place, options: argparse.Namespace, results: Results) -> None:
+    is_quick = options.singles < 1_000
+    schemas = 4 if is_quick else 1_000 if here.kind == "postgresql" else 200
+    if here.kind != "sqlite" and not results.has(here.kind, "idle-tenants", {"schemas": schemas}):
+        with idle_tenants.created(here, schemas) as names:
+            cost = idle_tenants.measure(here, names, idle_s=1 if is_quick else idle_tenants.IDLE_S)
+        results.add(here.kind, "idle-tenants", {"schemas": schemas}, cost, idle_tenants.describe(cost, schemas))
+
+
 def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
     libraries = django_backends.available(here)
     for task in django_backends.TASKS if libraries else ():
@@ -271,6 +292,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "snapshot": _snapshot,
     "pages": _pages,
     "tenants": _tenants,
+    "idle-tenants": _idle_tenants,
     "django": _django,
     "celery": _celery,
     "celery-memory": _celery_memory,

@@ -48,6 +48,8 @@ class SqlContext:
         """The database name that jobs and settings use. A tenant schema has its parent database's name here."""
         self.tenant: str | None = None
         """The tenant schema's name, from `database.<name>.schemas`. None for a database's main schema."""
+        self.main: SqlContext | None = None
+        """The main schema whose connections this tenant schema uses. In the test kit, it has its own."""
         self._tenants: weakref.WeakSet[SqlContext] = weakref.WeakSet()
         """The tenant schemas that use this database's connections."""
         self.url = url
@@ -105,6 +107,7 @@ class SqlContext:
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""
         self._tenants.add(other)
+        other.main = self
         other.use_server_dialect(self.dialect)
 
     def use_server_dialect(self, dialect: Dialect) -> None:

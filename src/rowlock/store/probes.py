@@ -1,4 +1,4 @@
-"""Ask in one statement when each of several queues and services next has work."""
+"""Ask in one statement when each of several queues and services next has work, in one schema or in many."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import re
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy import TextClause, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.db import SqlContext
 from rowlock.store.direct import fetch
+from rowlock.store.qualify import qualified
 
 _PARAMETER = re.compile(r":(?!rl_now\b)(\w+)")
+_text = lru_cache(maxsize=256)(text)
 
 
 class Probe(NamedTuple):
@@ -32,8 +34,28 @@ class Probe(NamedTuple):
 def seconds_until_work(conn: Connection, db: SqlContext, probes: Sequence[Probe]) -> list[float]:
     """Return the seconds until the earliest time of each probe, or infinity if it has none."""
     statement = _statement(db.dialect.scan_now(db), tuple(tuple(probe.queries) for probe in probes))
+    return _seconds(db, probes, fetch(conn, statement, _params(db, probes))[0])
+
+
+def seconds_until_work_in(
+    conn: Connection, db: SqlContext, schemas: Sequence[SqlContext], probes: Sequence[Probe]
+) -> list[list[float]]:
+    """Return `seconds_until_work` for each of these schemas, which share the connections of `db`."""
+    one = _statement(db.dialect.scan_now(db), tuple(tuple(probe.queries) for probe in probes))
+    # Citus sends each CTE to its node as a whole. It would take a subquery apart, and refuse the recursive ones.
+    parts = ",\n".join(f"schema{n} AS ({qualified(each, one.text)})" for n, each in enumerate(schemas))
+    rows = " UNION ALL ".join(f"SELECT {n} AS n, schema{n}.* FROM schema{n}" for n in range(len(schemas)))
+    found = fetch(conn, _text(f"WITH {parts}\n{rows}"), _params(db, probes))
+    return [_seconds(db, probes, row[1:]) for row in sorted(found)]
+
+
+def _params(db: SqlContext, probes: Sequence[Probe]) -> dict[str, object]:
     params = {f"{name}_{n}": value for n, probe in enumerate(probes) for name, value in probe.params.items()}
-    times = map(db.dialect.from_db, fetch(conn, statement, params | db.now_params())[0])
+    return params | db.now_params()
+
+
+def _seconds(db: SqlContext, probes: Sequence[Probe], row: Sequence[Any]) -> list[float]:
+    times = map(db.dialect.from_db, row)
     now = next(times)
     assert now is not None
     by_probe = ([next(times) for _ in probe.queries] for probe in probes)

@@ -232,6 +232,7 @@ worker = Table(
     Column("command", String(64)),
     Column("node", Text),
     Column("queues", Text, nullable=False),
+    Column("tenants", Text),
     Column("started_at", Instant, nullable=False),
     Column("seen_at", Instant, nullable=False),
     Column("ended_at", Instant),

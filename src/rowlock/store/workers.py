@@ -1,4 +1,7 @@
-"""Worker heartbeats. Each process writes one every minute, and records its exit."""
+"""Worker heartbeats. Each process writes one every minute, and records its exit.
+
+A worker writes only to the main schema, and lists the tenant schemas that it serves.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
-from sqlalchemy import select, text
+from sqlalchemy import Select, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
@@ -64,16 +67,18 @@ def write_alive(
     node: str | None = None,
     *,
     hangs: bool = False,
+    tenants: Collection[str] = (),
 ) -> None:
     """Write this worker's heartbeat. If it `hangs`, write one that has timed out."""
     now, table = database_now(conn, db), schema.worker
     identity = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
-    identity |= {"command": command, "node": node}
+    identity |= {"command": command, "node": node, "tenants": ",".join(tenants) or None}
     alive = identity | {"seen_at": now - HEARTBEAT_TIMEOUT if hangs else now, "ended_at": None}
     if not conn.execute(table.update().where(table.c.name == name).values(alive)).rowcount:
         new = (
-            "INSERT INTO rowlock_worker (name, pid_namespace, version, command, node, queues, started_at, seen_at)"
-            " VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :now, :now)"
+            "INSERT INTO rowlock_worker"
+            " (name, pid_namespace, version, command, node, queues, tenants, started_at, seen_at)"
+            " VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :tenants, :now, :now)"
         )
         db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(now), **identity})
 
@@ -93,7 +98,7 @@ def write_end(conn: Connection, db: SqlContext, names: Collection[str]) -> None:
 def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     """Return the live workers, and those whose heartbeats stopped within the last hour."""
     now, c = database_now(conn, db), schema.worker.c
-    rows = conn.execute(select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
+    rows = _rows(conn, db, select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
     found = ROW_FORMAT.read(db, rows)
     hint = db.dialect.index_hints.by_state.get("running", "")
     in_work = text(
@@ -120,6 +125,18 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     ]
 
 
+def _rows(conn: Connection, db: SqlContext, query: Select[Any]) -> list[Any]:
+    """Read this schema's own heartbeats, and those in its main schema that list it."""
+    rows = list(conn.execute(query))
+    if db.main is not None:
+        lists_it = ("," + schema.worker.c.tenants + ",").contains(f",{db.tenant},", autoescape=True)
+        try:
+            rows += conn.execution_options(rowlock_target=db.main).execute(query.where(lists_it))
+        finally:
+            conn.execution_options(rowlock_target=db)
+    return rows
+
+
 def live_slots(workers: Iterable[WorkerInfo]) -> Counter[str]:
     """Return the total concurrency of the live workers, for each queue that one of them serves."""
     slots = Counter[str]()
@@ -132,4 +149,4 @@ def live_slots(workers: Iterable[WorkerInfo]) -> Counter[str]:
 def serving(conn: Connection, db: SqlContext, queue: str) -> list[WorkerInfo] | None:
     """Return the live workers that serve this queue. Return None if the worker table is empty."""
     found = [worker for worker in list_(conn, db) if worker.is_alive and queue in worker.queues]
-    return found if found or conn.execute(select(schema.worker.c.name).limit(1)).first() else None
+    return found if found or _rows(conn, db, select(schema.worker.c.name).limit(1)) else None

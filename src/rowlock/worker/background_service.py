@@ -1,15 +1,17 @@
 """The base class of background services, which poll and back off while the database is down.
 
 A service that crashes is restarted. If it crashes too often, the process shuts down, unless it serves a tenant schema.
+There, a service without work doesn't poll. It rests until `maintenance/tenant_poller.py` finds work for it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -20,7 +22,7 @@ from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, LONGEST_PAUSE_S, Pauses, ServiceHealth
 from rowlock.worker.monitoring.shortage import shortage_of
-from rowlock.worker.query_limiter import QueryLimiter, Unlimited
+from rowlock.worker.query_limiter import QueryLimiter
 
 T = TypeVar("T")
 MAX_CRASHES = 5
@@ -28,6 +30,8 @@ WITHIN_S = 60.0
 MIN_POLL_S = 0.005
 POLLER_GRACE_S = 0.25
 """How late the poller may be before a service polls for itself."""
+SHORT_PAUSE_S = 0.25
+"""After a shorter result of `work`, a service doesn't rest, unless that is its poll interval."""
 
 
 def adaptive_interval(work: float, longest_s: float) -> float:
@@ -48,6 +52,8 @@ class Pause:
     ends_at: float
     interval_s: float
     """The result of `work`, or 0 for a backoff."""
+    rests_since: float | None
+    """When this pause began, if it is a rest."""
 
 
 class Service(ABC):
@@ -58,27 +64,31 @@ class Service(ABC):
 
     longest_backoff_s = LONGEST_PAUSE_S
     """The longest pause after a database failure."""
+    leads_to_claims = False
+    """Whether a claim waits for this service's queries. Then they don't queue behind the upkeep of other schemas."""
     max_idle_pause_s = 30.0
-    """The upper bound for extending this service's poll interval while its tenant schema is idle."""
+    """The longest that an idle tenant schema delays this service's next round, while it keeps having work."""
 
     def __init__(self, db: Database, health: ServiceHealth) -> None:
         self.db = db
         self.health = health
-        self._limiter: QueryLimiter | Unlimited = Unlimited()
+        self.limiter: QueryLimiter | None = None
+        """With tenant schemas, `query` waits for its permit."""
+        self.first_rest_s = self._rest_s = self._min_interval_s = 0.0
         self._stopped = False
         self._woken = False
         self._interval_s = 0.0
         self._pause: Pause | None = None
         self._asked_to_catch_up: asyncio.Event | None = None
 
-    def limit_queries(self, limiter: QueryLimiter) -> None:
-        """Make `query` wait for a permit from `limiter`. Call this before starting the service."""
-        self._limiter = limiter
+    def let_rest(self, rest_s: float, poll_s: float) -> None:
+        """Pause for up to `rest_s` instead of polling, until `expect_work` is called. Call this before the start."""
+        self._rest_s, self._min_interval_s = rest_s, min(poll_s, SHORT_PAUSE_S)
 
     async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Await a query with a timeout. See `ServiceHealth.query`."""
         with closing(statement):  # close the coroutine even if it is never awaited
-            async with self._limiter.permit():
+            async with self.limiter.permit(urgent=self.leads_to_claims) if self.limiter else nullcontext():
                 return await self.health.query(statement, seconds)
 
     @abstractmethod
@@ -94,6 +104,17 @@ class Service(ABC):
         The `Poller` sends them with those of the other services, and skips this service's rounds while it has no work.
         """
         return None
+
+    def resting_probe(self) -> Probe | None:
+        """Return the queries that find any work for this service in a tenant schema, or None if it can't rest.
+
+        This is called once, before the start. Work that they miss waits for the end of the rest, up to hours.
+        """
+        return self.probe()
+
+    def can_rest(self, interval_s: float) -> bool:
+        """Return whether `resting_probe` can replace the round that `work` has asked for in `interval_s`."""
+        return interval_s >= self._min_interval_s
 
     async def catch_up(self) -> None:
         """Do all work that is due, without pausing. A drain in the test kit calls this instead of `run`."""
@@ -111,16 +132,20 @@ class Service(ABC):
     async def run(self) -> None:
         """Loop until cancelled or stopped. Back off after database failures."""
         try:
+            if self.first_rest_s:
+                self.health.record_idle(self.first_rest_s)
+                await self._sleep(self.first_rest_s, is_rest=True)
             while not self._stopped:
                 self.health.begin_round()
-                self._woken, self._interval_s = False, 0.0
+                self._woken, self._interval_s, is_rest = False, 0.0, False
                 try:
                     if (done := self._asked_to_catch_up) is not None:
                         await self.catch_up()
                         self._asked_to_catch_up = None
                         done.set()
-                    self._interval_s = await self.work()
-                    pause_s = self._scaled_s(self._interval_s)
+                    pause_s = self._interval_s = await self.work()
+                    if is_rest := bool(self._rest_s) and self.can_rest(pause_s):
+                        pause_s = max(pause_s, self._rest_s * random.uniform(0.8, 1))  # noqa: S311 - jitter
                 except NoProgress as reason:
                     await self._back_off(self.health.made_no_progress(str(reason)))
                     continue
@@ -133,7 +158,7 @@ class Service(ABC):
                     # An iteration without a query doesn't prove that an outage is over.
                     (self.health.worked if self.health.answered else self.health.record_idle)(pause_s)
                 if pause_s > 0:
-                    await self._sleep(pause_s)
+                    await self._sleep(pause_s, is_rest=is_rest)
         finally:
             self.health.ended()
 
@@ -143,19 +168,29 @@ class Service(ABC):
         if self._pause is not None and not self._pause.over.done():
             self._pause.over.set_result(None)
 
+    def expect_work(self, wait_s: float, slowdown: float = 1) -> None:
+        """End the current rest in `wait_s`. It lasts at least `slowdown` times the pause that `work` has asked for."""
+        pause, now = self._pause, monotonic()
+        if pause is None or pause.rests_since is None:
+            return
+        shortest_s = max(pause.interval_s, min(pause.interval_s * slowdown, self.max_idle_pause_s))
+        if (at := max(now + wait_s, pause.rests_since + shortest_s)) < pause.ends_at:
+            pause.timer.cancel()
+            pause.timer, pause.ends_at = asyncio.get_running_loop().call_later(at - now, self.wake), at
+
     def pause_to_extend(self, poll_s: float) -> Pause | None:
         """Return the current pause, if it ends before the poller's next result, and isn't shorter than its `poll_s`."""
         pause = self._pause
         next_result_at = monotonic() + 1.5 * poll_s  # the next round may start late, and its statement takes time
         if pause is None or not pause.interval_s or pause.ends_at > next_result_at:
             return None
-        return pause if self._scaled_s(pause.interval_s) >= poll_s else None
+        return pause if pause.interval_s >= poll_s else None
 
     def probed(self, pause: Pause, wait_s: float, polled_at: float) -> None:
         """Skip the round that follows `pause`, unless work comes before the next one. `wait_s` is the time until it."""
         if pause is not self._pause or pause.over.done():  # the probe may be older than the service's last round
             return
-        pause_s = self._scaled_s(pause.interval_s)
+        pause_s = pause.interval_s
         if wait_s <= pause_s + POLLER_GRACE_S:
             self.wake()
             return
@@ -167,10 +202,6 @@ class Service(ABC):
 
     def skipped_round(self, polled_at: float) -> None:  # noqa: B027 - optional hook
         """Note that the poller has found no work for this service."""
-
-    def _scaled_s(self, interval_s: float) -> float:
-        """Return the pause for a result of `work`. It is longer in an idle tenant schema."""
-        return self._limiter.pause(interval_s, self.max_idle_pause_s)
 
     def stop(self) -> None:
         """Stop after the current iteration."""
@@ -184,12 +215,14 @@ class Service(ABC):
             self._woken = False
             await self._sleep(left_s)
 
-    async def _sleep(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float, *, is_rest: bool = False) -> None:
         if self._woken:
             return
-        loop = asyncio.get_running_loop()
+        loop, now = asyncio.get_running_loop(), monotonic()
         timer = loop.call_later(seconds, self.wake)
-        pause = self._pause = Pause(loop.create_future(), timer, monotonic() + seconds, self._interval_s)
+        pause = self._pause = Pause(
+            loop.create_future(), timer, now + seconds, self._interval_s, now if is_rest else None
+        )
         try:
             await pause.over
         finally:

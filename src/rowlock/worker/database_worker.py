@@ -71,8 +71,11 @@ class DatabaseWorker:
         self.renewal_services: list[RenewalService] = []
         """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
-        self._heartbeat = HeartbeatWriter(db, self._health("heartbeat"), slots, registry.command, resources)
-        self._serving: list[Service] = [self._heartbeat]
+        self._heartbeat = None
+        if db.main is None:
+            health = self._health("heartbeat")
+            self._heartbeat = HeartbeatWriter(db, health, slots, registry.command, resources, tenants=group.tenants)
+        self._serving: list[Service] = [] if self._heartbeat is None else [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.wakes[db] = self._wake
         is_main = db.tenant is None  # only the main schema owns the shared listener and process pool
@@ -83,12 +86,15 @@ class DatabaseWorker:
         self._history_writer = HistoryWriter(db, self._health("stats"), resources.tally)
         self._serving.append(self._history_writer)
         self._processes = group.processes if is_main else None
+        self._limiter = group.limiters.get(db.name)
+        self._rests = db.tenant is not None and self._limiter is not None
+        """Whether the services rest while they have no work."""
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
-        if (limiter := group.limiters.get(db.name)) is not None:
+        if self._limiter is not None:
             for service in (*self._serving, *self._pollers, *self.producers):
-                service.limit_queries(limiter)
+                service.limit_queries(self._limiter)
         for consumer, sizes in consumers.items():
             services = consumer.services(sizes, resources, self._handling, self._health)
             self.producers += services.producers
@@ -143,37 +149,40 @@ class DatabaseWorker:
                 slots,
                 claimer if writer is None else WriterClaimer(slots, claimer, writer),
                 claiming,
-                poll_s=self._group.idle_poll_s(db),
-                active_poll_s=poll_s,
+                poll_s=poll_s,
                 jobs=source,
             )
             if writer is not None:
                 writer.on_free(producer.call)
             self.producers.append(producer)
             self._job_claimers[producer] = claimer
-        self.renewal_services.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
-        self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
-        self._pollers += [
-            Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),
-            Announcer(
-                registry,
-                health("announcer"),
-                resources,
-                unknown_ms=settings.unknown_ms,
-                poll_s=poll_s,
-                on_learned=learned,
-            ),
-        ]
+        renewal = RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments)
+        self.renewal_services.append(renewal)
+        self._serving.append(canceller := Canceller(db, health("canceller"), self.held, poll_s=poll_s))
+        rescuer = Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake)
+        announcer = Announcer(
+            registry, health("announcer"), resources, unknown_ms=settings.unknown_ms, poll_s=poll_s, on_learned=learned
+        )
+        self._pollers += [rescuer, announcer]
         context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)
         self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
         self._pollers += self._feature_services
         services = [*self._serving, *self._pollers, *self.producers]
-        self._pollers.append(Poller(db, health("poller"), services, poll_s=self._group.idle_poll_s(db)))
+        if self._limiter is None or not self._rests:
+            self._pollers.append(Poller(db, health("poller"), services, poll_s=poll_s))
+            return
+        self._pollers.append(self._group.poller(db, health("poller"), [*services, settler]))
+        self._limiter.on_activity.append(lambda: canceller.expect_work(poll_s))
+        renewal.let_rest(self._group.rest_s, poll_s)
+        if registry.limits:  # operators can change a limit only after it is declared
+            announcer.start_after(0.0)
 
     def start(self) -> None:
         """Start all services."""
         self.db.keep_connection()
         self.start_settling()
+        if self.db.tenant is None:
+            self._pollers += self._group.group_pollers(self._health)
         for service in [*self._serving, *self._pollers, *self.producers]:
             self._start(service)
 
@@ -214,9 +223,11 @@ class DatabaseWorker:
 
     async def leave(self) -> None:
         """Record this worker's exit, and flush its history counts."""
-        await end_all([self._tasks[self._heartbeat]])  # otherwise a late heartbeat could mark this worker alive
         with suppress(*DATABASE_FAILURES):
-            for service in (self._heartbeat, *self._feature_services):
+            if self._heartbeat is not None:
+                await end_all([self._tasks[self._heartbeat]])  # otherwise a late heartbeat could mark this worker alive
+                await self._heartbeat.leave()
+            for service in self._feature_services:
                 await service.leave()
             await self._history_writer.work()
 
@@ -259,6 +270,8 @@ class DatabaseWorker:
         for producer in self.producers:
             producer.stop()
             producer.slots.drain()
+            if self._rests and producer.is_polling:  # it may be in line behind hundreds of locked schemas
+                self._tasks[producer].cancel()
         return [self._tasks[producer] for producer in self.producers]
 
     def cut_off(self) -> None:
@@ -289,15 +302,16 @@ class DatabaseWorker:
 
     def on_host_change(self) -> None:
         """Write the heartbeat and claim now, because the host has begun or ceased to hang."""
-        self._heartbeat.wake()
+        if self._heartbeat is not None:
+            self._heartbeat.wake()
         self.wake()
 
     def _wake(self, queues: Collection[str] | None) -> None:
         """Trigger a claim for these queues. With None, only poll all queues, which is cheaper if nothing is due."""
         for producer in self.producers:
-            if queues is None:
+            if queues is None and not self._rests:  # a tenant schema's next poll comes soon enough
                 producer.wake()
-            elif producer.slots.queue in queues:
+            elif queues and producer.slots.queue in queues:
                 producer.enqueued()
 
     def _on_written(self) -> None:

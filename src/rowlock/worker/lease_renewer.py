@@ -116,6 +116,10 @@ class RenewedLeases(Service):
             await self.query(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / RENEW_DIVISOR))
         return self.pace_s
 
+    def can_rest(self, interval_s: float) -> bool:
+        """Return whether there is nothing to renew or to write."""
+        return not self.held and not (self._attachments is not None and self._attachments.due)
+
     async def close(self) -> None:
         """End the renewals that wait for a locked row, then close the connections."""
         await end_all(self.singles.values())
@@ -221,6 +225,8 @@ class LeaseRenewer:
         watch = LoopMonitor(resources.loop, resources.thread, beat, shortest_lease_s, self._job_of)
         tasks = [each.start(self._stuck) for each in self._services]
         tasks.append(asyncio.create_task(supervised(watch.run, beat, self._stuck)))
+        if resting := [each for each in self._services if isinstance(each, RenewedLeases) and each.db.tenant]:
+            tasks.append(asyncio.create_task(_end_rests(resting)))
         await self._stopped.wait()
         await end_all(tasks)
         for each in self._services:
@@ -236,6 +242,16 @@ class LeaseRenewer:
                 if attempt.task is task:
                     return job_label(attempt.id, attempt.record.job, None, attempt.record.is_row)
         return None
+
+
+async def _end_rests(services: Sequence[RenewedLeases]) -> None:
+    """Resume the renewal in tenant schemas that have running jobs. One timer for all is cheaper than one for each."""
+    pace_s = min(each.pace_s for each in services)
+    while True:
+        await asyncio.sleep(pace_s)
+        for each in services:
+            if not each.can_rest(pace_s):
+                each.expect_work(0.0)
 
 
 def snapshot(held: Mapping[str, Attempt]) -> list[Attempt]:

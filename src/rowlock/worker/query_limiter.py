@@ -1,24 +1,20 @@
-"""Limit the concurrency and frequency of background queries when a worker serves many tenant schemas."""
+"""Limit the concurrency of background queries when a worker serves many tenant schemas."""
 
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from time import monotonic
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 
 MAX_QUERIES = 2
 STALL_S = 1.0
 """After this long, a query is probably blocked. Its permit is released, so that other schemas can continue."""
-IDLE_AFTER_S = 10.0
-"""A schema is idle when this worker hasn't seen a job in it for this long."""
 
 Preparation = Callable[[], Awaitable[None]]
 
 
 class QueryLimits:
-    """The query concurrency limits of one database.
+    """The query concurrency limits of one database, for urgent queries or for the others.
 
     Failing schemas have a separate semaphore, so they can't starve healthy schemas or exhaust the connection pool.
     """
@@ -44,53 +40,26 @@ class QueryLimits:
             release()
 
 
-class Unlimited:
-    """The limiter of a database without tenant schemas. It permits every query at once."""
-
-    is_failing = False
-
-    def note_activity(self) -> None:
-        """Record that the schema has work."""
-
-    def pause(self, seconds: float, max_s: float) -> float:
-        """Return a service's pause unchanged."""
-        return seconds
-
-    def permit(self) -> AbstractAsyncContextManager[None]:
-        """Let the block send a query."""
-        return nullcontext()
-
-
 class QueryLimiter:
-    """Runs the background queries of one schema, one at a time.
+    """Runs the background queries of one schema, one at a time. Urgent ones have a line of their own.
 
-    `prepare` is given if the schema's startup checks haven't passed. It runs before each query until it succeeds.
-    While the schema is idle, its services pause `idle_factor` times as long.
+    `limits` has the limits of each line, by urgency. `prepare` is given if the schema's startup checks haven't passed.
+    It runs before each query until it succeeds.
     """
 
-    def __init__(self, limits: QueryLimits, prepare: Preparation | None = None, idle_factor: float = 1) -> None:
-        self._idle_factor = idle_factor
-        self._idle_at = float("-inf")
+    def __init__(self, limits: Mapping[bool, QueryLimits], prepare: Preparation | None = None) -> None:
         self._limits = limits
         self._prepare = prepare
-        self._lock = asyncio.Lock()
+        self._locks = {urgent: asyncio.Lock() for urgent in limits}
         self.is_failing = prepare is not None
         """Whether the schema's last query has failed."""
 
-    def note_activity(self) -> None:
-        """Record that the schema has work."""
-        self._idle_at = monotonic() + IDLE_AFTER_S
-
-    def pause(self, seconds: float, max_s: float) -> float:
-        """Return a service's pause, extended up to `max_s` if the schema is idle."""
-        if monotonic() < self._idle_at:
-            return seconds
-        return max(seconds, min(seconds * self._idle_factor, max_s) * random.uniform(0.8, 1))  # noqa: S311 - jitter
-
     @asynccontextmanager
-    async def permit(self) -> AsyncGenerator[None]:
+    async def permit(self, *, urgent: bool) -> AsyncGenerator[None]:
         """Wait until the block may send a query. Raises the errors of `prepare`."""
-        async with self._lock, self._limits.failing if self.is_failing else self._limits.healthy():
+        line = urgent and self._prepare is None  # one preparation at a time
+        limits = self._limits[line]
+        async with self._locks[line], limits.failing if self.is_failing else limits.healthy():
             try:
                 if self._prepare is not None:
                     await self._prepare()

@@ -244,6 +244,7 @@ CREATE TABLE rowlock_worker (
   `command` varchar(64),
   `node` longtext,
   `queues` longtext NOT NULL,
+  `tenants` longtext,
   `started_at` datetime(6) NOT NULL,
   `seen_at` datetime(6) NOT NULL,
   `ended_at` datetime(6),

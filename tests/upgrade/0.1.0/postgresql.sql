@@ -239,6 +239,7 @@ CREATE TABLE rowlock_worker (
   "command" text COLLATE "C",
   "node" text,
   "queues" text NOT NULL,
+  "tenants" text,
   "started_at" timestamptz NOT NULL,
   "seen_at" timestamptz NOT NULL,
   "ended_at" timestamptz,

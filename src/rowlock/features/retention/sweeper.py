@@ -32,6 +32,8 @@ FIRST_S = 60.0
 """The seconds between the worker's start and its first sweep."""
 LONGEST_PAUSE_S = 300.0
 """The maximum poll interval, because the process that holds the sweep lease may have been killed."""
+SPREAD_S = 3.0
+"""The average time between the first sweeps of two tenant schemas."""
 RECLAIM_S = 5.0
 
 
@@ -60,7 +62,8 @@ class Sweeper(Service):
     async def run(self) -> None:
         """Wait one minute, then sweep periodically until cancelled."""
         # Spread the sweeps of many schemas, which share their connections.
-        first_s = FIRST_S + (0 if self.db.tenant is None else random.uniform(0, LONGEST_PAUSE_S))  # noqa: S311
+        spread_s = 0.0 if self.db.tenant is None else min(EVERY.total_seconds(), SPREAD_S * len(self._app.databases))
+        first_s = FIRST_S + random.uniform(0, spread_s)  # noqa: S311 - jitter
         self.health.record_idle(first_s)
         await self._sleep(first_s)
         await super().run()

@@ -235,6 +235,11 @@ def versions(conn: Connection, *, suspended: bool) -> list[tuple[str, JobVersion
     return [(row.problem, JobVersion(as_str(row.job), row.fingerprint)) for row in rows]
 
 
+def any_suspended(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if a schedule is suspended."""
+    return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_schedule WHERE problem > '' ORDER BY problem LIMIT 1"
+
+
 def _of_version(problem: str, version: JobVersion) -> Select[Any]:
     return _SELECT.where(c.problem == problem, c.job == version.job, c.fingerprint == version.fingerprint)
 

@@ -28,6 +28,12 @@ class Waker(Service):
         scan = (waking.any_waiting_parent, waking.any_seen_signal) if monotonic() >= self._scan_at else ()
         return Probe([query(self.db) for query in (waking.any_new_signal, *scan)])
 
+    def resting_probe(self) -> Probe:
+        """Return the queries for new signals, waiting parents and seen signals."""
+        return Probe(
+            [query(self.db) for query in (waking.any_new_signal, waking.any_waiting_parent, waking.any_seen_signal)]
+        )
+
     async def work(self) -> float:
         """Handle one page of signals. Return the seconds until the next poll, 0 if more may remain."""
         has_more = await self._wake()

@@ -50,11 +50,11 @@ class Producer(Service):
     """Keeps the slots of one queue busy, until it is stopped.
 
     `jobs` is the source of a job queue, and None for a queue table. Set `excludes` if a running record can block
-    others from being claimed. The producer then polls whenever one finishes. `active_poll_s` is the poll interval
-    just after work, if `poll_s` is the longer one of an idle tenant schema.
+    others from being claimed. The producer then polls whenever one finishes.
     """
 
-    max_idle_pause_s = 0.0  # `poll_s` is already scaled for idle schemas, and a longer pause would delay due jobs
+    leads_to_claims = True
+    max_idle_pause_s = 0.0  # a longer pause would delay due jobs
 
     def __init__(
         self,
@@ -63,7 +63,6 @@ class Producer(Service):
         health: ServiceHealth,
         *,
         poll_s: float,
-        active_poll_s: float | None = None,
         jobs: JobLeases | None = None,
         excludes: bool = False,
     ) -> None:
@@ -71,7 +70,6 @@ class Producer(Service):
         self.slots = slots
         self.claimer = claimer
         self._poll_s = poll_s
-        self._active_poll_s = active_poll_s or poll_s
         self._jobs = jobs
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
@@ -79,6 +77,9 @@ class Producer(Service):
         """Whether work is likely due, so that the next iteration claims without polling first."""
         self._claim_requested = False
         """Whether `call` was invoked since the last claim began."""
+        self.on_work: Callable[[], None] = lambda: None
+        self.is_polling = False
+        """Whether a poll is waiting for its turn or its result. Unlike a claim, it can be cancelled."""
         self._is_full = False
         self._worked_at = float("-inf")
         """When work last came. Polls are frequent for a while after that."""
@@ -92,7 +93,7 @@ class Producer(Service):
     async def work(self) -> float:
         """Claim due records. An idle iteration costs one read."""
         slots = self.slots
-        sure = self._expects_work and not self._limiter.is_failing
+        sure = self._expects_work and not (self.limiter and self.limiter.is_failing)
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
         self._is_full |= not slots.resources.is_responding()
@@ -103,8 +104,11 @@ class Producer(Service):
         fault_points.hit("claiming")
         self._expects_work = True  # if the database fails now, the next round claims at once
         if not sure:
-            polled_at = monotonic()
-            seen = await self.query(self.claimer.peek())
+            polled_at, self.is_polling = monotonic(), True
+            try:
+                seen = await self.query(self.claimer.peek())
+            finally:
+                self.is_polling = False
             if not seen.due:
                 slots.found_nothing_due(polled_at)
                 self._expects_work = False
@@ -140,6 +144,10 @@ class Producer(Service):
         """Return the probe of an idle job queue. Queue tables poll for themselves."""
         return None if self._jobs is None or self._expects_work else self._jobs.probe(self.db)
 
+    def can_rest(self, interval_s: float) -> bool:
+        """Return whether the queue is idle, and no job is due before the next poll."""
+        return interval_s >= self._poll_s and not self._expects_work
+
     def skipped_round(self, polled_at: float) -> None:
         """Count the poller's result as an empty poll."""
         self.slots.found_nothing_due(polled_at)
@@ -163,10 +171,10 @@ class Producer(Service):
         self.call()
 
     def _note_work(self, *, notified: bool) -> None:
-        # Notified work needs no quick polls. Backdate it, so that the pauses start at the active interval.
-        age_s = 2 * self._active_poll_s if notified else 0.0
+        # Notified work needs no quick polls. Backdate it, so that the pauses start at the poll interval.
+        age_s = 2 * self._poll_s if notified else 0.0
         self._worked_at = max(self._worked_at, monotonic() - age_s)
-        self._limiter.note_activity()
+        self.on_work()
 
     def on_capacity(self) -> None:
         """Resume claiming after a slot was freed or settlements were written."""

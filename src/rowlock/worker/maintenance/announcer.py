@@ -62,7 +62,7 @@ class Announcer(Service):
         self._unknown_ms = unknown_ms
         self._pause_s = max(poll_s, min(ANNOUNCE_S, unknown_ms / 3_000))
         self._announce_s = self._pause_s if unknown_ms else ANNOUNCE_S
-        self.max_idle_pause_s = min(self.max_idle_pause_s, self._announce_s)
+        self.max_idle_pause_s = self._announce_s
         self._announced_at = float("-inf")
         self._began_at = monotonic()
         self._listed = False
@@ -111,7 +111,11 @@ class Announcer(Service):
     def probe(self) -> Probe | None:
         """Return the query for pending jobs, unless the next announcement is due within one pause."""
         left_s = self._announced_at + self._announce_s - monotonic()
-        return None if left_s <= self._scaled_s(self._interval_s) else any_pending(self.db)
+        return None if left_s <= self._interval_s else any_pending(self.db)
+
+    def resting_probe(self) -> Probe:
+        """Return the query for pending jobs."""
+        return any_pending(self.db)
 
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry

@@ -15,7 +15,7 @@ from rowlock.worker.monitoring.outage import ServiceHealth
 class Canceller(Service):
     """A service that polls for cancel requests while jobs are running, including during a shutdown."""
 
-    max_idle_pause_s = 0.0  # without running jobs, it sends no query
+    max_idle_pause_s = 0.0
 
     def __init__(self, db: Database, health: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:
         super().__init__(db, health)
@@ -25,6 +25,10 @@ class Canceller(Service):
     def probe(self) -> Probe:
         """Return the query for cancel requests, or no query if no job is running."""
         return Probe([any_request(self.db)] if self._held else [])
+
+    def can_rest(self, interval_s: float) -> bool:
+        """Return whether no job is running."""
+        return not self._held
 
     async def work(self) -> float:
         """Cancel the running attempts that have a cancel request."""

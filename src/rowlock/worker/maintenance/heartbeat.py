@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
 from rowlock.store.database import Database
@@ -27,7 +29,7 @@ VERSION = _version()
 
 
 class HeartbeatWriter(Service):
-    """A service that writes a heartbeat every minute. `queues` has the slots of each queue."""
+    """A service that writes a heartbeat every minute, which also counts for `tenants`. `queues` has the slots."""
 
     def __init__(
         self,
@@ -36,11 +38,14 @@ class HeartbeatWriter(Service):
         queues: Mapping[str, int],
         command: str | None,
         resources: WorkerResources,
+        *,
+        tenants: Sequence[Database],
     ) -> None:
         super().__init__(db, health)
         self._queues = queues
         self._hosted = command, resources.node
         self._is_responding = resources.is_responding
+        self._tenants = tenants
 
     async def work(self) -> float:
         """Write the heartbeat, and expire the leases of dead workers on this machine."""
@@ -54,10 +59,15 @@ class HeartbeatWriter(Service):
         liveness.hold()
         pid_namespace = this_process.pid_namespace()
         row = this_process.name(), VERSION, self._queues, pid_namespace, *self._hosted
-        await self.query(self.db.arun(write_alive, *row, hangs=not self._is_responding()))
+        tenants = [str(each.tenant) for each in self._tenants]
+        await self.query(self.db.arun(write_alive, *row, hangs=not self._is_responding(), tenants=tenants))
         local_workers = await self.query(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
         if gone := [name for name in local_workers if liveness.is_dead(name)]:
             await self.query(self.db.arun(free, gone))
+            async with asyncio.timeout(PAUSE_S):  # locked schemas must not delay the next heartbeat for long
+                for tenant in self._tenants:
+                    with suppress(*DATABASE_FAILURES):
+                        await self.query(tenant.arun(free, gone))
 
     async def leave(self) -> None:
         """Record this worker's exit."""

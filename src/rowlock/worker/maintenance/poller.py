@@ -22,8 +22,6 @@ class Poller(Service):
     statement fails or hangs, for example on one feature's locked table, each of them polls for itself.
     """
 
-    max_idle_pause_s = 0.0  # `poll_s` is already scaled for idle schemas
-
     def __init__(self, db: Database, health: ServiceHealth, services: Sequence[Service], *, poll_s: float) -> None:
         super().__init__(db, health)
         self._services = services
