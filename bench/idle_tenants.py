@@ -24,7 +24,7 @@ from sqlalchemy.engine import make_url
 from bench.places import Place
 from rowlock import App
 from rowlock.errors import NotMigrated
-from rowlock.store import installation, migrations
+from rowlock.store import migrations
 
 IDLE_S = 20
 JOBS = 10
@@ -55,7 +55,7 @@ def create(here: Place, schemas: int) -> list[str]:
     with closing(_program(here.url, names)[0]) as app:
         for db in app.databases.values():
             try:
-                db.run(installation.verify)
+                db.run(migrations.verify)
             except NotMigrated:
                 db.run(migrations.migrate)
     return names

@@ -25,6 +25,7 @@ from rowlock.worker.maintenance.history_writer import HistoryWriter
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.maintenance.poller import Poller
 from rowlock.worker.maintenance.rescuer import Rescuer
+from rowlock.worker.maintenance.tenant_poller import GroupPoller
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 from rowlock.worker.registry import JobRegistry
@@ -87,8 +88,10 @@ class DatabaseWorker:
         self._serving.append(self._history_writer)
         self._processes = group.processes if is_main else None
         self._limiter = group.limiters.get(db.name)
-        self._rests = db.tenant is not None and self._limiter is not None
+        self._rests = db.main is not db and self._limiter is not None
         """Whether the services rest while they have no work."""
+        self._poll_s = app.settings.job.poll_ms / 1000
+        self._group_poller: GroupPoller | None = None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
@@ -110,7 +113,7 @@ class DatabaseWorker:
             self._health,
             app.settings.job,
         )
-        poll_s, lease_s = settings.poll_ms / 1000, registry.shortest_lease_s
+        poll_s, lease_s = self._poll_s, registry.shortest_lease_s
         sources = {queue: JobLeases(registry.source(queue)) for queue in queues}
         split: dict[str, tuple[JobLeases, ...]] = {}
 
@@ -181,8 +184,9 @@ class DatabaseWorker:
         """Start all services."""
         self.db.keep_connection()
         self.start_settling()
-        if self.db.tenant is None:
-            self._pollers += self._group.group_pollers(self._health)
+        if self.db.tenant is None and (schemas := self._group.pollers):
+            self._group_poller = GroupPoller(self.db, self._health("tenants"), schemas, poll_s=self._poll_s)
+            self._pollers.append(self._group_poller)
         for service in [*self._serving, *self._pollers, *self.producers]:
             self._start(service)
 
@@ -290,6 +294,8 @@ class DatabaseWorker:
             await self._processes.aclose()
         if self._listener is not None:
             await self._listener.aclose()
+        if self._group_poller is not None:
+            await self._group_poller.db.aclose()
         for settler in self._settlers:
             await settler.close()
         await self._handling.aclose()

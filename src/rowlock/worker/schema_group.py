@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 
-from rowlock.model.batched import batched
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.tenant_database import TenantDatabase
@@ -16,14 +14,12 @@ from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.maintenance.listener import Wake
 from rowlock.worker.maintenance.rescuer import Rescuer
-from rowlock.worker.maintenance.tenant_poller import GroupPoller, TenantPoller
+from rowlock.worker.maintenance.tenant_poller import GROUP_SIZE, TenantPoller
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.query_limiter import Preparation, QueryLimiter, QueryLimits
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.resources import WorkerResources
 
-GROUP_SIZE = 32
-"""The tenant schemas that one statement polls. PostgreSQL takes about 40 table and index locks for each."""
 IDLE_BUDGET = 3
 """With more tenant schemas than this, a service that keeps having work in an idle one runs less often."""
 REST_S, MIN_REST_S = 3.0, 60.0
@@ -54,7 +50,7 @@ class SchemaGroup:
         self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
         if registry.command is not None and len(queues) > 1:  # a host has one pool for all of its queues
             self.pools = dict.fromkeys(queues, SlotPool(max(queues.values())))
-        limits = self._limits = {urgent: QueryLimits() for urgent in (False, True)}
+        limits = {urgent: QueryLimits() for urgent in (False, True)}
         idle_factor = max(1, len(tenants) / IDLE_BUDGET)
         self.limiters = {name: QueryLimiter(limits, prepare, idle_factor) for name, prepare in tenants.items()}
         if tenants:
@@ -64,10 +60,8 @@ class SchemaGroup:
         members = [app.databases[name] for name in tenants]
         self.schemas = [each.tenant for each in members if each.tenant and each.main is db]
         """The tenant schemas that share the main schema's connections. In the test kit, each has its own."""
-        self._group_size = GROUP_SIZE if self.schemas else 1
-        self._cycle_s = self._poll_s * math.ceil(len(self.schemas) / GROUP_SIZE or 1)
         self.rest_s = max(MIN_REST_S, REST_S * len(tenants))
-        self._pollers: list[TenantPoller] = []
+        self.pollers: list[TenantPoller] = []
 
     def handlers(self, db: Database) -> Handlers:
         """Return the connections for the transactional handlers of a schema."""
@@ -79,31 +73,22 @@ class SchemaGroup:
 
     def poller(self, db: Database, health: ServiceHealth, services: Sequence[Service]) -> TenantPoller:
         """Let the services of a tenant schema rest, and return the service that finds work for them."""
-        poller = TenantPoller(db, health, services, poll_s=self._poll_s, cycle_s=self._cycle_s)
+        poller = TenantPoller(db, health, services, poll_s=self._poll_s)
         limiter = self.limiters[db.name]
         limiter.on_activity.append(poller.note_activity)
         # Only the first group runs its first rounds at once. Those of all schemas would keep a core busy for long.
-        is_first = len(self._pollers) < GROUP_SIZE
+        is_first = len(self.pollers) < GROUP_SIZE
         for service in (*poller.probes, poller):
             service.let_rest(self.rest_s, self._poll_s)
             service.start_after(0.0 if is_first else self.rest_s * random.uniform(0.1, 1))  # noqa: S311 - jitter
         if limiter.is_failing:
             poller.set_apart()
             poller.start_after(0.0)
-        self._pollers.append(poller)
+        self.pollers.append(poller)
         return poller
-
-    def group_pollers(self, health: Callable[[str], ServiceHealth]) -> list[Service]:
-        """Return a poller for each group of tenant schemas. They take turns, one for each poll interval."""
-        pollers: list[Service] = []
-        for n, group in enumerate(batched(self._pollers, self._group_size)):
-            pollers.append(poller := GroupPoller(self._db, health(f"tenants:{n}"), group, cycle_s=self._cycle_s))
-            poller.limit_queries(QueryLimiter(self._limits))
-            poller.start_after(n * self._poll_s)
-        return pollers
 
     def report_dead(self, workers: Sequence[str]) -> None:
         """Make the tenant schemas end the leases of these dead workers, once a poll finds a running job there."""
-        for service in (service for poller in self._pollers for service in poller.probes):
+        for service in (service for poller in self.pollers for service in poller.probes):
             if isinstance(service, Rescuer):
                 service.dead_workers += workers

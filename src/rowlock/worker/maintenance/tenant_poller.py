@@ -4,35 +4,43 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import cycle
 
 from rowlock.errors import DatabaseUnavailable
+from rowlock.model.batched import batched
 from rowlock.store.database import Database
 from rowlock.store.db import with_lock_timeout
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import seconds_until_work_in
-from rowlock.worker.background_service import Service
+from rowlock.worker.background_service import MIN_POLL_S, Service
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
+
+GROUP_SIZE = 32
+"""The schemas that one statement polls. PostgreSQL takes about 40 table and index locks for each."""
+LOCK_WAIT_MS = 100
+"""How long that statement waits for a locked table. Meanwhile it holds the locks of other schemas."""
+PAUSE_FACTOR = 10
+"""A slow statement is followed by a pause that is this many times as long, to spare the server."""
+CYCLE_S = 8.0
+"""The limit for the sum of such pauses, over all groups."""
 
 
 class TenantPoller(Service):
     """A service that polls one tenant schema alone: for a while after a job, and while its group can't poll it.
 
-    Otherwise it rests, like the schema's `services`, and the `GroupPoller` polls the schema every `cycle_s`.
+    Otherwise it rests, like the schema's `services`, and the `GroupPoller` polls the schema in its turn.
     """
 
     leads_to_claims = True
     max_idle_pause_s = 0.0
 
-    def __init__(
-        self, db: Database, health: ServiceHealth, services: Sequence[Service], *, poll_s: float, cycle_s: float
-    ) -> None:
+    def __init__(self, db: Database, health: ServiceHealth, services: Sequence[Service], *, poll_s: float) -> None:
         super().__init__(db, health)
         self.probes = {each: probe for each in services if (probe := each.resting_probe()) is not None}
         self._announcer = next(each for each in services if isinstance(each, Announcer))
         self._poll_s = poll_s
-        self._cycle_s = cycle_s
         self._polled_at = self._active_at = -math.inf
         self.is_apart = False
         """Whether the group's statement leaves this schema out, until it has answered alone."""
@@ -50,7 +58,7 @@ class TenantPoller(Service):
 
     def can_rest(self, interval_s: float) -> bool:
         """Return whether the group polls this schema as often as this service would."""
-        return not self.is_apart and monotonic() - self._active_at > self._cycle_s
+        return not self.is_apart and monotonic() - self._active_at > CYCLE_S
 
     async def work(self) -> float:
         """Poll if the schema is apart, or if the time since its last job has doubled."""
@@ -79,32 +87,40 @@ class TenantPoller(Service):
 
 
 class GroupPoller(Service):
-    """A service that polls a group of tenant schemas with one statement, every `cycle_s`."""
+    """A service that polls one group of tenant schemas for each poll interval, with one statement.
 
-    leads_to_claims = True
+    It has a connection of its own. Otherwise each session of the pool would keep the plans for all schemas.
+    """
 
-    def __init__(self, db: Database, health: ServiceHealth, group: Sequence[TenantPoller], *, cycle_s: float) -> None:
-        super().__init__(db, health)
-        self._group = group
-        self._cycle_s = cycle_s
+    def __init__(self, db: Database, health: ServiceHealth, schemas: Sequence[TenantPoller], *, poll_s: float) -> None:
+        super().__init__(db.with_own_connection(wait_ms=min(db.wait_ms, LOCK_WAIT_MS)), health)
+        groups = list(batched(schemas, GROUP_SIZE))
+        self._groups = cycle(groups)
+        self._poll_s = poll_s
+        self._longest_pause_s = CYCLE_S / len(groups)
 
     async def work(self) -> float:
-        """Poll the schemas that aren't apart. If that fails, set them apart, to find the one that is broken."""
-        if schemas := [each for each in self._group if not each.is_apart]:
-            try:
-                await _poll(self, schemas)
-            except DATABASE_FAILURES as error:
-                log.debug("database %r: the poll of several schemas failed (%s)", self.db.name, describe_error(error))
-                is_down = isinstance(error, DatabaseUnavailable) and self.health.outage.is_ongoing
-                for each in () if is_down else schemas:
-                    each.set_apart()
-        return self._cycle_s
+        """Poll the next group. If that fails, set its schemas apart, to find the one that is broken."""
+        began, outage = monotonic(), self.health.outage
+        if not (schemas := [each for each in next(self._groups) if not each.is_apart]):
+            return self._poll_s
+        self.db.trusted_from = max(self.db.trusted_from, outage.db.trusted_from)  # reconnect after a failover
+        try:
+            await _poll(self, schemas)
+        except DATABASE_FAILURES as error:
+            log.debug("database %r: the poll of several schemas failed (%s)", self.db.name, describe_error(error))
+            is_down = isinstance(error, DatabaseUnavailable) and outage.is_ongoing
+            for each in () if is_down else schemas:
+                each.set_apart()
+            return self._poll_s
+        took_s = monotonic() - began
+        return max(MIN_POLL_S, max(self._poll_s, min(PAUSE_FACTOR * took_s, self._longest_pause_s)) - took_s)
 
 
 async def _poll(sender: Service, schemas: Sequence[TenantPoller]) -> None:
     """Send one statement for these schemas. All schemas of a database have the same services."""
-    first, polled_at = schemas[0], monotonic()
-    read, probes = with_lock_timeout(seconds_until_work_in), list(first.probes.values())
-    found = await sender.query(first.db.aread(read, [each.db for each in schemas], probes))
+    polled_at = monotonic()
+    read, probes = with_lock_timeout(seconds_until_work_in), list(schemas[0].probes.values())
+    found = await sender.query(sender.db.aread(read, [each.db for each in schemas], probes))
     for each, waits in zip(schemas, found, strict=True):
         each.deliver(waits, polled_at)
