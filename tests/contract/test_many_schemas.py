@@ -25,6 +25,7 @@ from rowlock.errors import DatabaseError, NotFound, SettingsError, StartRefused,
 from rowlock.testing import TestApp
 from rowlock.worker.claim import slot_pool
 from rowlock.worker.claim.producer import THROTTLED_S
+from rowlock.worker.maintenance.tenant_poller import GroupPoller
 from support.cli import commands
 from support.databases import Database
 from support.metrics import counted
@@ -273,7 +274,8 @@ def test_one_listener_wakes_each_schema(make_app: MakeApp, database: Database) -
 # contract: V4
 @POSTGRESQL
 def test_a_notified_schema_is_not_idle(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rowlock.worker.schema_group.IDLE_BUDGET", 0.0001)  # idle schemas pause for over 15 minutes
+    monkeypatch.setattr(GroupPoller, "work", lambda _: asyncio.sleep(0, 900))  # nothing polls an idle schema
+    monkeypatch.setattr("rowlock.worker.schema_group.MIN_REST_S", 900)
     app, attempts = make_app(job={"poll_ms": 50}), list[int]()
 
     @app.job(name="flaky", backoff=0.1)

@@ -134,6 +134,7 @@ def test_each_database_is_within_ten_times_the_bounds(tmp_path: Path, kind: str)
     found = rows(tmp_path)
     parts = {"everyday", "idle", "memory", "schedules", "steps", "continuation", "pages"}
     parts |= {"postgresql": {"notify", "snapshot", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
+    parts |= set() if kind == "sqlite" else {"idle-tenants"}
     assert {row["part"] for row in found} == parts
     within_ten_times_the_bounds(found)
 
