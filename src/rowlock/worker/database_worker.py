@@ -25,7 +25,7 @@ from rowlock.worker.maintenance.history_writer import HistoryWriter
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.maintenance.poller import Poller
 from rowlock.worker.maintenance.rescuer import Rescuer
-from rowlock.worker.maintenance.tenant_poller import GroupPoller
+from rowlock.worker.maintenance.tenant_poller import GROUP_SIZE, GroupPoller, TenantPoller
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 from rowlock.worker.registry import JobRegistry
@@ -87,17 +87,15 @@ class DatabaseWorker:
         self._history_writer = HistoryWriter(db, self._health("stats"), resources.tally)
         self._serving.append(self._history_writer)
         self._processes = group.processes if is_main else None
-        self._limiter = group.limiters.get(db.name)
-        self._rests = db.main is not db and self._limiter is not None
+        self._rests = db.main is not None and db.name in group.limiters
         """Whether the services rest while they have no work."""
         self._poll_s = app.settings.job.poll_ms / 1000
         self._group_poller: GroupPoller | None = None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
-        if self._limiter is not None:
-            for service in (*self._serving, *self._pollers, *self.producers):
-                service.limit_queries(self._limiter)
+        for service in (*self._serving, *self._pollers, *self.producers):
+            service.limiter = group.limiters.get(db.name)
         for consumer, sizes in consumers.items():
             services = consumer.services(sizes, resources, self._handling, self._health)
             self.producers += services.producers
@@ -161,7 +159,7 @@ class DatabaseWorker:
             self._job_claimers[producer] = claimer
         renewal = RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments)
         self.renewal_services.append(renewal)
-        self._serving.append(canceller := Canceller(db, health("canceller"), self.held, poll_s=poll_s))
+        self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
         rescuer = Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake)
         announcer = Announcer(
             registry, health("announcer"), resources, unknown_ms=settings.unknown_ms, poll_s=poll_s, on_learned=learned
@@ -171,14 +169,20 @@ class DatabaseWorker:
         self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
         self._pollers += self._feature_services
         services = [*self._serving, *self._pollers, *self.producers]
-        if self._limiter is None or not self._rests:
+        if not self._rests:
             self._pollers.append(Poller(db, health("poller"), services, poll_s=poll_s))
             return
-        self._pollers.append(self._group.poller(db, health("poller"), [*services, settler]))
-        self._limiter.on_activity.append(lambda: canceller.expect_work(poll_s))
-        renewal.let_rest(self._group.rest_s, poll_s)
+        group = self._group
+        poller = TenantPoller(db, health("poller"), services, poll_s=poll_s, schemas=len(group.tenants))
+        for service in (*poller.probes, poller, settler, renewal):
+            service.let_rest(poller.rest_s, poll_s)
+        if len(group.pollers) >= GROUP_SIZE:  # the first rounds of all schemas would keep a core busy for long
+            poller.postpone_first_rounds()
         if registry.limits:  # operators can change a limit only after it is declared
-            announcer.start_after(0.0)
+            announcer.first_rest_s = 0.0
+        poller.is_apart = group.limiters[db.name].is_failing
+        group.pollers.append(poller)
+        self._pollers.append(poller)
 
     def start(self) -> None:
         """Start all services."""

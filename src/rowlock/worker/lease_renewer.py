@@ -225,9 +225,7 @@ class LeaseRenewer:
         watch = LoopMonitor(resources.loop, resources.thread, beat, shortest_lease_s, self._job_of)
         tasks = [each.start(self._stuck) for each in self._services]
         tasks.append(asyncio.create_task(supervised(watch.run, beat, self._stuck)))
-        if resting := [
-            each for each in self._services if isinstance(each, RenewedLeases) and each.db.main is not each.db
-        ]:
+        if resting := [each for each in self._services if isinstance(each, RenewedLeases) and each.db.main]:
             tasks.append(asyncio.create_task(_end_rests(resting)))
         await self._stopped.wait()
         await end_all(tasks)

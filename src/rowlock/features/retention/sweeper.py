@@ -58,15 +58,9 @@ class Sweeper(Service):
         self._token = token or secrets.token_hex(16)
         self._paced = paced
         self._logged: set[str] = set()
-
-    async def run(self) -> None:
-        """Wait one minute, then sweep periodically until cancelled."""
         # Spread the sweeps of many schemas, which share their connections.
-        spread_s = 0.0 if self.db.tenant is None else min(EVERY.total_seconds(), SPREAD_S * len(self._app.databases))
-        first_s = FIRST_S + random.uniform(0, spread_s)  # noqa: S311 - jitter
-        self.health.record_idle(first_s)
-        await self._sleep(first_s)
-        await super().run()
+        spread_s = 0.0 if db.tenant is None else min(EVERY.total_seconds(), SPREAD_S * len(app.databases))
+        self.first_rest_s = FIRST_S + random.uniform(0, spread_s)  # noqa: S311 - jitter
 
     async def work(self) -> float:
         """Sweep if it is time. Return the seconds until the next poll."""

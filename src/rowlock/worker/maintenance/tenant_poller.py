@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Sequence
 from itertools import cycle
 
@@ -13,7 +14,9 @@ from rowlock.store.db import with_lock_timeout
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import seconds_until_work_in
 from rowlock.worker.background_service import MIN_POLL_S, Service
+from rowlock.worker.claim.producer import Producer
 from rowlock.worker.maintenance.announcer import Announcer
+from rowlock.worker.maintenance.canceller import Canceller
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 
@@ -24,7 +27,11 @@ LOCK_WAIT_MS = 100
 PAUSE_FACTOR = 10
 """A slow statement is followed by a pause that is this many times as long, to spare the server."""
 CYCLE_S = 8.0
-"""The limit for the sum of such pauses, over all groups."""
+"""The limit for the sum of such pauses, over all groups. A schema is idle after this long without a job."""
+IDLE_BUDGET = 3
+"""With more schemas than this, a service that keeps having work in an idle one runs less often."""
+REST_S, MIN_REST_S = 3.0, 60.0
+"""A rest lasts `REST_S` for each schema, so the rounds without work cost the same for any number of them."""
 
 
 class TenantPoller(Service):
@@ -34,56 +41,62 @@ class TenantPoller(Service):
     """
 
     leads_to_claims = True
-    max_idle_pause_s = 0.0
 
-    def __init__(self, db: Database, health: ServiceHealth, services: Sequence[Service], *, poll_s: float) -> None:
+    def __init__(
+        self, db: Database, health: ServiceHealth, services: Sequence[Service], *, poll_s: float, schemas: int
+    ) -> None:
         super().__init__(db, health)
         self.probes = {each: probe for each in services if (probe := each.resting_probe()) is not None}
-        self._announcer = next(each for each in services if isinstance(each, Announcer))
+        self.rest_s = max(MIN_REST_S, REST_S * schemas)
+        [self._announcer] = (each for each in services if isinstance(each, Announcer))
+        [self._canceller] = (each for each in services if isinstance(each, Canceller))
+        for each in services:
+            if isinstance(each, Producer):
+                each.on_work = self._note_job
         self._poll_s = poll_s
+        self._idle_slowdown = schemas / IDLE_BUDGET
         self._polled_at = self._active_at = -math.inf
         self.is_apart = False
         """Whether the group's statement leaves this schema out, until it has answered alone."""
 
-    def set_apart(self) -> None:
-        """Poll this schema alone until that succeeds."""
-        self.is_apart = True
-        self.expect_work(0.0)
+    def postpone_first_rounds(self) -> None:
+        """Let the services that this one finds work for begin with a rest."""
+        for service in (each for each, probe in self.probes.items() if probe.queries):
+            service.first_rest_s = self.rest_s * random.uniform(0.1, 1)  # noqa: S311 - jitter
 
-    def note_activity(self) -> None:
-        """Poll often for a while, because the schema has jobs."""
+    def _note_job(self) -> None:
         self._active_at = monotonic()
-        self.expect_work(self._poll_s)
-        self._announcer.expect_work(0.0)
+        for service in (self, self._canceller, self._announcer):
+            service.expect_work(self._poll_s)
 
     def can_rest(self, interval_s: float) -> bool:
-        """Return whether the group polls this schema as often as this service would."""
+        """Return whether the schema is idle, and its group polls it."""
         return not self.is_apart and monotonic() - self._active_at > CYCLE_S
 
     async def work(self) -> float:
         """Poll if the schema is apart, or if the time since its last job has doubled."""
         now = monotonic()
-        if self.is_apart or now - self._polled_at >= (now - self._active_at) / 2:
+        if self.is_apart or (now - self._active_at) / 2 <= min(now - self._polled_at, CYCLE_S):
             self._polled_at = now
             try:
                 await _poll(self, [self])
             except DATABASE_FAILURES:
                 self.is_apart = True
-                for service in self.probes:  # one locked table must stop only the services that need it
-                    service.expect_work(0.0)
+                self.deliver([0.0] * len(self.probes), now)  # a locked table must stop only the services that need it
                 raise
             self.is_apart = False
         return self._poll_s
 
     def deliver(self, waits: Sequence[float], polled_at: float) -> None:
         """Tell each service the seconds until its next work."""
+        slowdown = self._idle_slowdown if polled_at - self._active_at > CYCLE_S else 1
         for service, wait_s in zip(self.probes, waits, strict=True):
             if wait_s > 0:
                 service.skipped_round(polled_at)
             if wait_s < math.inf:
-                service.expect_work(wait_s)
+                service.expect_work(wait_s, slowdown)
                 # Other programs read the announcements only where a job or a schedule waits.
-                self._announcer.expect_work(0.0)
+                self._announcer.expect_work(0.0, slowdown)
 
 
 class GroupPoller(Service):
@@ -111,7 +124,8 @@ class GroupPoller(Service):
             log.debug("database %r: the poll of several schemas failed (%s)", self.db.name, describe_error(error))
             is_down = isinstance(error, DatabaseUnavailable) and outage.is_ongoing
             for each in () if is_down else schemas:
-                each.set_apart()
+                each.is_apart = True
+                each.expect_work(0.0)
             return self._poll_s
         took_s = monotonic() - began
         return max(MIN_POLL_S, max(self._poll_s, min(PAUSE_FACTOR * took_s, self._longest_pause_s)) - took_s)
