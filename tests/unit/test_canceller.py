@@ -26,7 +26,7 @@ async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.Monkey
 
     class EnoughError(Exception): ...
 
-    async def sleeps(_: Canceller, seconds: float) -> None:
+    async def sleeps(_: Canceller, seconds: float, **_options: bool) -> None:
         slept.append(seconds)
         if len(slept) == 2:
             held.clear()
