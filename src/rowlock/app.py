@@ -53,6 +53,7 @@ from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.intact import intact
 from rowlock.model.job import AsyncDriverConnection, Call, ConfiguredJob, DriverConnection, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
@@ -427,6 +428,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         return self._binding.bind(connection)
 
+    @intact
     @contextmanager
     def in_schema(self, schema: str | None) -> Generator[None]:
         """Let the enqueues, results and operations in the `with` block use this schema. Blocks can be nested.
@@ -706,6 +708,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Close all database connections of this process, including the running loop's async connections."""
         await self._parts.databases.aclose()
 
+    @intact
     def worker(self, *, queues: Collection[str] | None = None) -> AbstractAsyncContextManager[object]:
         """Run a worker on the running event loop during the block: `async with app.worker():`.
 
@@ -724,6 +727,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             return nullcontext()
         return self._parts.worker(self, queues=queues)
 
+    @intact
     def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[None]:
         """Run a worker on a thread of its own during the block: `with app.worker_thread():`. See `worker`.
 

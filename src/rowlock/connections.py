@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 
 from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse
+from rowlock.model.intact import intact
 from rowlock.store import operation as operate
 from rowlock.store.database import Database
 from rowlock.store.dialects.drivers import driver_of
@@ -56,6 +57,7 @@ class Binding:
     def __init__(self) -> None:
         self._variable: ContextVar[_Bound | None] = ContextVar("rowlock_bound", default=None)
 
+    @intact
     @contextmanager
     def bind(self, connection: object, who: str = "app.bind") -> Generator[None]:
         """Bind a connection for the block. Raises ConnectionTypeError, TransactionMisuse."""

@@ -20,6 +20,7 @@ from rowlock.app import App
 from rowlock.databases import Databases, Target, configured
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
+from rowlock.model.intact import intact
 from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
 from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
@@ -85,6 +86,7 @@ class Rowlock(App):
             self._per_app.make_default(app)
         app.extensions["rowlock"] = self
 
+    @intact
     @asynccontextmanager
     async def worker(self, *, queues: Collection[str] | None = None) -> AsyncGenerator[object]:
         """As `App.worker`, for the current Flask application. `queues` is None for all."""
@@ -92,6 +94,7 @@ class Rowlock(App):
             async with super().worker(queues=queues) as running:
                 yield running
 
+    @intact
     @contextmanager
     def worker_thread(self, *, queues: Collection[str] | None = None) -> Generator[None]:
         """As `App.worker_thread`, for the current Flask application. `queues` is None for all."""

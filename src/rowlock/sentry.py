@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
@@ -9,17 +10,20 @@ from typing import TYPE_CHECKING, Any
 import sentry_sdk
 from sentry_sdk.scope import global_event_processors
 
-from rowlock.model.context import Context
+from rowlock.model.context import Context, ProcessContext
 from rowlock.model.outcomes import Dead, Outcome, Retry
 from rowlock.model.settlement import is_retried
 from rowlock.model.source_location import caller, site_of
+from rowlock.worker.attempts.stray_tasks import current
 
 if TYPE_CHECKING:
     from rowlock.app import App
     from rowlock.worker.monitoring.events import Event
 
 _NOTE = "Sentry event: "
-"""The prefix of the exception note that marks an error as reported, even if it came from a handler process."""
+"""The prefix of the note that marks the copy of an exception from a handler process as reported."""
+_reported: deque[str] = deque(maxlen=10_000)
+"""The latest attempts in this process whose exceptions were reported."""
 
 
 def instrument(app: App, *, every_attempt: bool = False) -> None:
@@ -41,7 +45,11 @@ def instrument(app: App, *, every_attempt: bool = False) -> None:
                 yield
             except Exception as error:
                 if _is_final(app, ctx, error) or (every_attempt and not isinstance(error, Outcome)):
-                    error.add_note(f"{_NOTE}{sentry_sdk.capture_exception(error)}")
+                    event_id = sentry_sdk.capture_exception(error)
+                    rows = getattr(current.get(), "parts", ())  # a handler can have several
+                    _reported.extend({ctx.attempt_id, *(each.token for each in rows)})
+                    if isinstance(ctx, ProcessContext):
+                        ctx._notes = (f"{_NOTE}{event_id}",)  # noqa: SLF001
                 raise
 
     # Run as the outermost middleware, so that other middleware also uses the attempt's Sentry scope.
@@ -94,7 +102,7 @@ def _add_trace(_job: str, headers: dict[str, str]) -> None:
 
 def _report(event: Event) -> None:
     """Report a failure that the middleware can't see: a crash, a timeout, a returned outcome, or a blocked job."""
-    if any(_NOTE in note for note in getattr(event.error, "__notes__", ())):
+    if event.attempt_id in _reported.copy() or any(_NOTE in note for note in getattr(event.error, "__notes__", ())):
         return
     with _scope(event):
         if event.error is None:

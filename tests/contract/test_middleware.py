@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -225,3 +226,62 @@ def test_invalid_middleware_is_refused(app: App) -> None:
         job.enqueue()
         t.drain()
         assert "not a context manager" in str(t.failures[0].exception)
+
+
+@dataclass(frozen=True)
+class Declined(Exception):
+    code: str
+
+
+@any_middleware
+@any_handler
+@pytest.mark.parametrize("kind", ["job", "transactional", "row", "transactional row"])
+def test_a_frozen_exception_is_handled_like_any_other(
+    app: App, async_middleware: bool, async_handler: bool, kind: str
+) -> None:
+    # contract: H2
+    raised, seen = Declined("no funds"), []
+
+    @contextmanager
+    def watch(ctx: Context) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            seen.append(error)
+            raise
+
+    def fail() -> None:
+        raise raised
+
+    async def afail() -> None:
+        fail()
+
+    for _ in range(2):
+        app.middleware(of_kind(watch, async_middleware))
+    columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("until", sa.DateTime)
+    table, is_row = sa.Table("letter", sa.MetaData(), *columns), "row" in kind
+    if is_row:
+        queue = QueueTable(table, id="id", lease="until", claim=Lease())
+        app.subscribe(queue, transactional=kind != "row")(afail if async_handler else fail)
+    else:
+        job = declare(app, fail, async_handler, transactional=kind != "job", max_attempts=2, retry_on=Declined)
+    with TestApp(app) as t:
+        with t.engine().begin() as connection:
+            table.create(connection)
+            connection.execute(table.insert())
+        id = None if is_row else job.enqueue().id
+        t.drain(1)
+        assert [each is raised for each in (*seen, *(each.exception for each in t.failures))] == [True] * 3
+        assert (vars(raised), raised.__context__) == ({"code": "no funds"}, None)
+        if id is not None:
+            assert (t.jobs.get(id).state, t.jobs.get(id).error_class.rpartition(".")[2]) == ("pending", "Declined")
+
+
+def test_a_frozen_exception_leaves_the_blocks_of_an_application(app: App) -> None:
+    # contract: H2
+    job = declare(app, lambda: None, False)
+    with TestApp(app) as t, t.engine().connect() as connection:
+        for block in (app.bind(connection), app.in_schema(None), app.batch(then=job), t.worker()):
+            with pytest.raises(Declined), block:
+                raise Declined("no funds")
+        assert app.in_schema(None)(job.enqueue)().id

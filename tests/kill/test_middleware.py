@@ -133,3 +133,37 @@ def test_a_job_that_dies_with_its_worker_is_reported_once(kill_kit: Any, engine:
     [line] = [line for worker in workers for line in worker.stderr.splitlines() if "ERROR" in line]
     assert "is dead (attempts_exhausted)" in line
     assert len(kit.effects("dead")) == 1
+
+
+# contract: H2
+@mostly_slow("sqlite")
+def test_a_frozen_exception_comes_back_from_a_handler_process(kill_kit: Any, engine: sa.Engine) -> None:
+    source = """
+    from contextvars import ContextVar
+    from dataclasses import dataclass
+    tenant = ContextVar("tenant")
+
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        code: str
+
+    @dataclass(frozen=True, slots=True)
+    class Slotted(Exception):
+        code: str
+
+    @jobs.job(name="work", max_attempts=2, timeout=30, executor="process", retry_on=Declined)
+    def work(way: str):
+        raise {"plain": Declined, "slots": Slotted}[way](code=way)
+    """
+    hook = "\napp.on_failure(lambda error, _: write('codes', error.code))\n"
+    kit = kill_kit(source, after=FACTORY + hook, job=JOB)
+    for way in ("plain", "slots"):
+        kit.module.work.using(headers={"tenant": "ann"}).enqueue(way)
+    worker = kit.run("run", f"{kit.name}:create_app('t-')", "--concurrency", "1").ready(60)
+    Table(engine).wait(lambda rows: all(row.state == "dead" for row in rows), story=kit.story)
+    worker.term()
+    assert worker.wait() == 0
+    found = [(row.attempt, row.error_class.rpartition(".")[2]) for row in Table(engine).rows()]
+    assert found == [(2, "Declined"), (1, "Slotted")]
+    assert sorted((kit.folder / "codes").read_text().split()) == ['["plain"]', '["plain"]', '["slots"]']
+    assert len((kit.folder / "events").read_text().splitlines()) == 2

@@ -265,13 +265,13 @@ def test_a_failure_can_be_inspected_or_allowed(app: App, failing: Any) -> None:
         t.drain()
 
 
-def test_a_failing_test_shows_its_failed_handlers(app: App, failing: Any) -> None:
+def test_a_failing_test_shows_its_failed_handlers(app: App, failing: Any, caplog: pytest.LogCaptureFixture) -> None:
     # contract: X1
     with pytest.raises(KeyError) as failed, TestApp(app) as t:
         failing.enqueue()
         t.drain()
         raise KeyError("what the handler should have made")
-    assert "no paper" in failed.value.__notes__[0]
+    assert ("no paper" in caplog.messages[-1], vars(failed.value)) == (True, {})
 
 
 # --- the application's own engine ----------------------------------------------------------------------------

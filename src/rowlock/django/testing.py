@@ -16,6 +16,7 @@ from rowlock.model.job import Job
 from rowlock.testing import finding
 from rowlock.testing.case import MAX_LIMIT
 from rowlock.testing.clock import FrozenClock, Parts
+from rowlock.worker.monitoring.error_log import log
 
 __all__ = ["aadvance", "adrain", "advance", "drain", "enqueued"]
 
@@ -41,7 +42,7 @@ def drain(limit: int = MAX_LIMIT, *, task: Any = None, schedules: bool = True, a
     run = Drain(app, db)
     attempts = run.run(limit, None if task is None else _job_of(task), schedules=schedules)
     if run.errors and not allow_failures:
-        run.errors[0].add_note("A task raised this. If the test expects that, call drain(allow_failures=True).")
+        log.error("A task has raised an exception. If the test expects that, call drain(allow_failures=True).")
         raise run.errors[0]
     return attempts
 

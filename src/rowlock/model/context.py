@@ -499,10 +499,13 @@ class Context:
 class ProcessContext(Context):
     """The context of a handler in a process of its own."""
 
-    __slots__ = ("_answer",)
+    __slots__ = ("_answer", "_notes")
 
     _answer: object
     """The handler's return value. Tracing reads it here, because the job is settled in another process."""
+
+    _notes: tuple[str, ...]
+    """Notes for the worker's copy of the handler's exception. The exception itself is never changed."""
 
     def _run(self, handler: Callable[[Any, Context], object], arguments: Any) -> object:
         self._answer = handler(arguments, self)

@@ -41,13 +41,15 @@ class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
 
     def __reduce__(self) -> tuple[object, ...]:
         # Copy and unpickle without calling `__init__`, whose parameters differ from the exception's `args`.
-        return _copied, (type(self), self.args, vars(self))
+        return copied, (type(self), self.args, vars(self))
 
 
-def _copied(cls: type[Outcome], args: tuple[object, ...], values: Mapping[str, object]) -> Outcome:
-    outcome = cls.__new__(cls, *args)
-    vars(outcome).update(values)
-    return outcome
+def copied(cls: type[BaseException], args: tuple[object, ...], values: Mapping[str, object]) -> BaseException:
+    """Return an exception with these attributes, without a call of its `__init__` or its `__setattr__`."""
+    error = cls.__new__(cls, *args)
+    for name, value in values.items():
+        object.__setattr__(error, name, value)
+    return error
 
 
 class Ack(Outcome):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
@@ -23,6 +24,7 @@ from rowlock.features.schedules.operations import Schedules
 from rowlock.features.steps.inspection import StepInfo, of_job
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
+from rowlock.model.intact import intact
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
@@ -236,6 +238,7 @@ class TestApp:
             self._drain(limit, job, schedules), name="rowlock drain", context=routing.worker_context()
         )
 
+    @intact
     @contextmanager
     def worker(self, timeout: Duration = 30) -> Generator[None]:
         """Run a real worker, for what a drain can't show: jobs that run at the same time, or real waiting.
@@ -282,7 +285,7 @@ class TestApp:
     def check_failures(self, error: BaseException | None = None) -> None:
         """Raise an AssertionError if a handler failed and the test didn't read `failures`. Called on exit.
 
-        If the test has already raised `error`, add a note to `error` instead, as the handler may be the cause.
+        If the test has already raised `error`, log the failures instead, as they may be the cause.
         """
         __tracebackhide__ = True
         new = [] if self._allow_failures else self._failures[self._looked_at :]
@@ -291,7 +294,7 @@ class TestApp:
             said = asserts.unseen(new)
             if error is None:
                 raise AssertionError(said) from new[0].exception
-            error.add_note(said)
+            logging.getLogger("rowlock").error("%s", said)
 
     def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedJob]:
         """Return all enqueued calls of the declared `job`, oldest first. Each has its `arguments` and its `record`.

@@ -23,6 +23,7 @@ from rowlock.features.batches import callbacks
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.sql import EnqueuedCallback
 from rowlock.model.batches import Batch
+from rowlock.model.intact import intact
 from rowlock.model.job import Call
 from rowlock.store import operation as operate
 from rowlock.store.database import Database
@@ -72,6 +73,7 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     ) -> bool | None:
         return await self._ablock.__aexit__(type, value, traceback)
 
+    @intact
     @contextmanager
     def _sync(self) -> Generator[Batch]:
         joined = self._joined()
@@ -82,6 +84,7 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
                 yield batch
             run(_end_empty(self._db, batch, self._on_empty))
 
+    @intact
     @asynccontextmanager
     async def _async(self) -> AsyncGenerator[Batch]:
         joined = self._joined()

@@ -14,6 +14,7 @@ from subprocess import CalledProcessError
 from typing import Any, NamedTuple, Protocol
 
 from rowlock.model.context import Context, ProcessContext, StopReason
+from rowlock.model.intact import intact
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
     MAX_TIMEOUTS,
@@ -353,6 +354,7 @@ class Attempt:
         if (on_stop := self._on_stop) is not None:
             on_stop(reason)
 
+    @intact
     @contextmanager
     def forwarding_stop(self, callback: Callable[[StopReason | None], None]) -> Generator[None]:
         """Pass stop requests to `callback` during the block, for a handler in another process."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Context, Middleware
+from rowlock.model.intact import Intact
 from rowlock.model.validation import shown
 
 
@@ -22,9 +23,9 @@ async def acall(handler: Callable[[], Awaitable[Any]], middleware: Sequence[Midd
         for each in middleware:
             manager = _manager(each, ctx)
             if isinstance(manager, AbstractAsyncContextManager):
-                await stack.enter_async_context(manager)
+                await stack.enter_async_context(Intact(manager))
             else:
-                stack.enter_context(manager)
+                stack.enter_context(Intact(manager))
         answer = await handler()
     return answer  # noqa: RET504 - middleware may have suppressed an exception
 
@@ -49,7 +50,7 @@ def call(
             return
         manager = _manager(middleware[index], ctx)
         if isinstance(manager, AbstractContextManager):
-            with manager:
+            with Intact(manager):
                 enter(index + 1)
         else:
             _inside_async(manager, partial(enter, index + 1), get_loop())
@@ -87,7 +88,7 @@ def _inside_async(
 
     async def hold() -> BaseException | None:
         try:
-            async with manager:
+            async with Intact(manager):
                 entered.set_result(contextvars.copy_context())
                 if (raised := await asyncio.wrap_future(ended)) is not None:
                     raise raised  # noqa: TRY301 - pass the exception to the manager's `__aexit__`

@@ -82,7 +82,7 @@ class Handlers:
         while isinstance(call := self._calls.get(), Call):
             # Each call has its own context, so the next one doesn't see the context variables that this one sets.
             ended = _run_for_reply(lambda call=call: contextvars.Context().run(self._run, call))
-            self._context = None
+            ended, self._context = ended._replace(notes=getattr(self._context, "_notes", ())), None
             self._send(ended._replace(memory_mb=memory_mb()) if call.measure_memory else ended)
         # Run the `atexit` functions directly. A normal exit would first wait for threads that handlers left running.
         self._send(_run_for_reply(atexit._run_exitfuncs))  # noqa: SLF001

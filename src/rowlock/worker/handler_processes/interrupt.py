@@ -9,8 +9,10 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 from rowlock.errors import SoftTimeout
+from rowlock.model.intact import intact
 
 
+@intact
 @contextmanager
 def soft_timeout(span: timedelta | None) -> Generator[Callable[[], None]]:
     """Raise `SoftTimeout` in the block after `span`. Yield a function that restarts the time.

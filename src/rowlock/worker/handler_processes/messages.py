@@ -8,10 +8,12 @@ import sys
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from dataclasses import dataclass, fields
+from typing import Any, NamedTuple, cast
 
 from rowlock.model.context import Context, StopReason
 from rowlock.model.error_text import CLASSES, LOCATION, class_paths, full_summary, handler_traceback, location
+from rowlock.model.outcomes import copied
 from rowlock.model.settlement import is_outcome
 from rowlock.store.types import Claimed
 
@@ -100,6 +102,17 @@ def _loggers_of(line: logging.LogRecord) -> Iterator[logging.Logger]:
         logger = logger.parent if logger.propagate else None
 
 
+@dataclass
+class _Frozen:
+    """An exception that is a frozen dataclass. By itself, it can't be unpickled."""
+
+    error: BaseException
+
+    def __reduce__(self) -> tuple[object, ...]:
+        values = {each.name: getattr(self.error, each.name) for each in fields(cast("Any", self.error))}
+        return copied, (type(self.error), self.error.args, vars(self.error) | values)
+
+
 class Ended(NamedTuple):
     """The reply to any request, with the exception if one was raised."""
 
@@ -113,20 +126,23 @@ class Ended(NamedTuple):
     """The classes of the exception, for `retry_on`."""
     memory_mb: float = 0.0
     """The process's resident memory after the call, if that has asked for it."""
+    notes: tuple[str, ...] = ()
+    """Notes for the worker's copy of the exception."""
 
     @classmethod
     def of(cls, error: BaseException) -> Ended:
         """Return the reply that carries the exception `error` to another process."""
         pickled = b""
         with suppress(Exception):  # exceptions with a custom __init__ often fail to unpickle
-            sent = pickle.dumps(error)
+            is_frozen = getattr(getattr(error, "__dataclass_params__", None), "frozen", False)
+            sent = pickle.dumps(_Frozen(error) if is_frozen else error)
             pickle.loads(sent)  # noqa: S301 - our own data
             pickled = sent
         summary = type(error).__module__, type(error).__qualname__, full_summary(error) or ""
         if is_outcome(error):
             return cls(summary, pickled)
         text = "".join(traceback.format_exception(type(error), error, handler_traceback(error)))
-        return cls(summary, pickled, location(error), text, class_paths(error))
+        return cls(summary, pickled, location(error), f"In the handler's process:\n{text.rstrip()}", class_paths(error))
 
     def exception(self) -> BaseException | None:
         """Rebuild the exception. If its module isn't imported here, use a stand-in with its name and message.
@@ -142,8 +158,9 @@ class Ended(NamedTuple):
                 error = pickle.loads(self.pickled)  # noqa: S301 - sent by our own child process
         if error is None:
             error = type(name, (Exception,), {"__module__": module})(text)
+        own = vars(error)  # this copy is Rowlock's, but its class may be frozen
         if self.traceback:
-            error.add_note(f"In the handler's process:\n{self.traceback.rstrip()}")
-            setattr(error, LOCATION, self.location)
-            setattr(error, CLASSES, self.classes)
+            own |= {LOCATION: self.location, CLASSES: self.classes}
+        if notes := [*filter(None, [self.traceback]), *self.notes]:
+            own["__notes__"] = [*own.get("__notes__", ()), *notes]
         return error

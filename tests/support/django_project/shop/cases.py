@@ -142,6 +142,13 @@ class Tasks(TestCase):  # contract: G1
         assert "shop/tasks.py" in result.errors[0].traceback
         assert "secret" not in result.errors[0].traceback
 
+    def test_frozen_exceptions(self):  # contract: H2
+        for each in (tasks.decline, tasks.adecline, tasks.decline_atomically):
+            result = each.enqueue()
+            with pytest.raises(tasks.Declined):
+                drain()
+            assert (finished(result).errors[0].exception_class, texts()) == (tasks.Declined, [])
+
     def test_full_errors_inline(self):
         with with_options(ERRORS="full", INLINE=True):
             assert "OSError: secret text" in tasks.fail.enqueue().errors[0].traceback

@@ -4,6 +4,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
 
@@ -43,6 +44,27 @@ async def awrite(text):
 def fail(context):
     Note.objects.create(text=f"attempt {context.attempt} after {len(context.task_result.errors)} errors")
     raise OSError("secret text")
+
+
+@dataclass(frozen=True)
+class Declined(Exception):
+    code: str
+
+
+@task(max_attempts=1)
+def decline():
+    raise Declined("sync")
+
+
+@task(max_attempts=1)
+async def adecline():
+    raise Declined("async")
+
+
+@task(max_attempts=1, transactional=True)
+def decline_atomically():
+    Note.objects.create(text="rolled back")
+    raise Declined("transactional")
 
 
 @task
