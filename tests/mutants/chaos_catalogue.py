@@ -131,10 +131,6 @@ BUGS: list[Mutant] = [
             "        self._journal.leave(Waits(",
         ),
     ),
-]
-
-# These were chosen from the docs and the source, by somebody who hadn't read the workload or the checker.
-BUGS += [
     bug(
         "snooze: uses up an attempt",
         Change("src/rowlock/model/settlement.py", "whole_ms(delay), refund=True", "whole_ms(delay)"),
@@ -221,10 +217,6 @@ BUGS += [
         "transactional: Retry and Snooze commit the handler's writes",
         Change("src/rowlock/worker/attempts/transactional.py", '"drop", "dead"}', '"drop", "dead", "retry", "snooze"}'),
     ),
-]
-
-# These come from a second person. One more of theirs is above: "a transaction commits before its checkpoint".
-BUGS += [
     bug(
         "limit: holds only within a queue, and so does a lock",
         Change(f"{STORE}/jobs/capacity.py", "db: SqlContext) -> None:", "db: SqlContext, queue=None) -> None:"),
@@ -318,7 +310,6 @@ BUGS += [
     )
 ]
 
-# A fourth list, by somebody who hadn't read the checker. It was written down before the first run.
 BUGS += [
     bug(
         "retry: the seconds of Retry(after=…) are taken as milliseconds",
@@ -360,10 +351,6 @@ BUGS += [
             "(kind.at is None or kind.delay_ms is None)",
         ),
     ),
-]
-
-# A fifth list, by somebody else who hadn't read the checker. It was written down before the first run, too.
-BUGS += [
     bug(
         "backoff: the pause grows beyond its cap",
         Change(
