@@ -112,7 +112,8 @@ async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: 
     row = table.row(hold.id)
     record = await app.jobs.aget(hold.id)
     assert record == app.jobs.get(hold.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
-    names, more = set(type(record).__slots__), {"error_location", "progress", "result_expires_at", "batch"}
+    names = set(type(record).__slots__)
+    more = {"error_location", "waits_for", "progress", "result_expires_at", "batch"}
     hidden = {"payload", "token", "handed_back", "wait_key", "hold", "suspicion", "checkpoint_at", "nonce"}
     assert names == set(row._fields) - hidden | more
     assert {name: getattr(record, name) for name in names - more} == {name: row._mapping[name] for name in names - more}

@@ -15,6 +15,7 @@ from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import sqlalchemy as sa
@@ -274,7 +275,7 @@ def test_one_listener_wakes_each_schema(make_app: MakeApp, database: Database) -
 # contract: V4
 @POSTGRESQL
 def test_a_notified_schema_is_not_idle(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GroupPoller, "work", lambda _: asyncio.sleep(0, 900))  # nothing polls an idle schema
+    monkeypatch.setattr(GroupPoller, "work", AsyncMock(return_value=900))  # nothing polls an idle schema
     monkeypatch.setattr("rowlock.worker.maintenance.tenant_poller.MIN_REST_S", 900)
     app, attempts = make_app(job={"poll_ms": 50}), list[int]()
 

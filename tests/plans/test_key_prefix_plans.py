@@ -15,6 +15,8 @@ def test_the_jobs_of_a_task_are_found_by_an_index(app_factory, engine: sa.Engine
     keys = [f"{number}:1" for number in range(3_000)] + ["77:2", "77:other:1", "77", "77;"]
     app.enqueue_many([jobs[at % 2].using(key=key).prepare() for at, key in enumerate(keys)])
     with engine.connect() as conn:
+        # MySQL counts the rows that it reads from its data dictionary when it first opens a table, 63 for the steps.
+        unfinished(conn, app.databases["default"], "78")
         read = measure(conn, lambda: unfinished(conn, app.databases["default"], "77"))
     assert sorted((each.job, each.key) for each in read.answer) == [("a", "77:2"), ("b", "77:1")]
     assert read.rows < 50

@@ -36,7 +36,7 @@ class ScriptedDatabase:
 
     name = declared_name = "default"
     url = make_url("sqlite:///jobs.db")
-    tenant = schema = None
+    main = tenant = schema = None
     pool = None
     wait_ms = 2_000
     writes_alone = False
