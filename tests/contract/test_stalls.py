@@ -40,6 +40,8 @@ MARK = "stall here"
 LARGE = 3_000_000
 """A few values of this size fill the buffers of both sockets."""
 SIZES = pytest.mark.parametrize("size", [100, LARGE], ids=["small", "large"])
+TIMEOUT_S = 0.5
+"""The query timeout during a stall. Set it only then: a slow claim that times out keeps its jobs for a whole lease."""
 SETTINGS = {"job": {"payload_max": 2 * LARGE}}
 ASYNC = [("postgresql", "asyncpg"), ("postgresql", "psycopg_async"), ("mariadb", "asyncmy"), ("mysql", "asyncmy")]
 SYNC = [("postgresql", "psycopg"), ("mariadb", "pymysql"), ("mysql", "pymysql")]
@@ -54,7 +56,6 @@ class SoftLimitError(Exception):
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(interrupts, "GRACE_S", 0.1)
-    monkeypatch.setattr(outage, "FIRST_TIMEOUT_S", 0.5)
     monkeypatch.setattr(outage.Pauses, "next", lambda _self: 0.05)
 
 
@@ -372,12 +373,14 @@ async def test_every_loop_survives_a_stall(  # contract: K2
         async with live.worker():
             [worker] = serve.workers(live.app)[0].database_workers
             await wait_until_async(lambda: worker.running == 4 + len(queues) and len(started) == len(queues))
+            # The listener's time limit is 20 s, and `test_the_listener_outlives_a_silent_connection` covers it.
+            services = [each for each in worker._tasks if each.health.beat.name != "listener"]
+            services += worker.renewal_services
             with stall(database, proxy) as frozen:
+                for service in services:
+                    service.health.timeout_s = TIMEOUT_S
                 go.set()
                 await frozen.wait_async()
-                # The listener's time limit is 20 s, and `test_the_listener_outlives_a_silent_connection` covers it.
-                services = [each for each in worker._tasks if each.health.beat.name != "listener"]
-                services += worker.renewal_services
                 before = rounds()
 
                 def waiting() -> list[str]:
@@ -437,11 +440,12 @@ async def test_a_handler_that_waits_for_a_silent_server_gets_its_slot_back(  # c
 @SERVERS
 @pytest.mark.parametrize("kind", ["step", "async step"])
 async def test_a_steps_save_is_repeated_without_its_function(  # contract: K2
-    app_factory: Callable[..., App], database: Database, proxy: Proxy, kind: str
+    app_factory: Callable[..., App], database: Database, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     live, calls = Live(app_factory, database, url=proxy.url), list[int]()
 
     def charge() -> str:
+        monkeypatch.setattr(outage, "FIRST_TIMEOUT_S", TIMEOUT_S)
         calls.append(1)
         return MARK
 
