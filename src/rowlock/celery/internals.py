@@ -29,6 +29,7 @@ INTERNALS = {
     "celery.worker.request:Request": "_already_cancelled _already_revoked _context on_reject",
     "celery.worker.state": "should_terminate",
     "celery.worker.worker:WorkController": "disable_rate_limits exitcode reload",
+    "kombu.messaging:Producer": "maybe_declare",
     "kombu.pidbox:Mailbox": "producer_pool",
     "kombu.transport.virtual:Channel": "_lookup _purge _tag_to_queue",
 }

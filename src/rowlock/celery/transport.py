@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any, NoReturn
 
 from amqp.protocol import queue_declare_ok_t
@@ -43,6 +44,8 @@ def install(celery: Any, adapter: Callable[[], Any], event_broker: str | None) -
         # Celery's pool would block the 11th sender, although the ten others may be waiting for its transaction.
         if producer is None and not hasattr(per_thread, "producer"):
             per_thread.producer = celery.amqp.Producer(connection_for_write(), auto_declare=False)
+            declare = cache(per_thread.producer.maybe_declare)  # kombu copies the queue before it checks its cache
+            per_thread.producer.maybe_declare = lambda entity, **_retry: declare(entity)
         return nullcontext(producer or per_thread.producer)
 
     celery.connection_for_write = connection_for_write
