@@ -255,21 +255,23 @@ def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
 
 
 def _celery(here: Place, options: argparse.Namespace, results: Results) -> None:
-    """Run the same Celery program on Rowlock and on Redis, with each pool."""
+    """Run the same Celery program on Rowlock and on Redis: empty tasks with each pool, and tasks of 20 ms."""
     on_redis = _contenders([], [name for name in options.library or PEERS if name == "celery"])
-    for pool in ("prefork", "threads") if on_redis else ():
-        if results.has(here.kind, "celery", {"pool": pool}):
+    for pool, work_ms in (("prefork", 0), ("threads", 0), ("prefork", 20)) if on_redis else ():
+        if results.has(here.kind, "celery", what := {"pool": pool, "work_ms": work_ms}):
             continue
         contenders = [("celery-on-rowlock", here.kind), *on_redis]
+        scenario = scenarios.Scenario(declared=20, work_ms=work_ms)
         with mock.patch.dict(os.environ, {POOL: pool}):
             rounds = [
-                [scenarios.measure(scenarios.SCENARIOS["backlog"], *each, options.jobs) for each in contenders]
-                for _ in range(options.rounds)
+                [scenarios.measure(scenario, *each, options.jobs) for each in contenders] for _ in range(options.rounds)
             ]
         rate, base = (statistics.median(run["jobs_per_s"] for run in runs) for runs in zip(*rounds, strict=True))
-        text = f"{pool:<8}{rate:>7,.0f}/s   on Redis {base:>7,.0f}/s   ratio {rate / base:.2f}"
-        row = {"rate": rate, "base": base, "ratio": rate / base, "jobs": options.jobs, "runs": rounds}
-        results.add(here.kind, "celery", {"pool": pool}, row, text)
+        delay = statistics.median(ours["enqueues_per_s"] / theirs["enqueues_per_s"] for ours, theirs in rounds)
+        text = f"{pool:<8}{work_ms:>3} ms {rate:>7,.0f}/s   on Redis {base:>7,.0f}/s   ratio {rate / base:.2f}"
+        row = {"rate": rate, "base": base, "ratio": rate / base, "delay_ratio": delay}
+        row |= {"jobs": options.jobs, "runs": rounds}
+        results.add(here.kind, "celery", what, row, f"{text}   of delay {delay:.2f}")
 
 
 def _celery_memory(here: Place, options: argparse.Namespace, results: Results) -> None:
