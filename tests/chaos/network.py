@@ -5,6 +5,7 @@ Each proxy has its own process. As threads of the run, they would wait for the G
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import os
 import time
@@ -24,6 +25,7 @@ from support.urls import plain
 from support.waiting import TookTooLong
 
 SLOW_SPELL = "slow-spell"
+SCARCITY = "connections-taken"
 
 
 class Network:
@@ -45,6 +47,10 @@ class Network:
 
     def faults(self) -> dict[str, Fault]:
         return {kind: partial(self._inject, kind) for kind in FAULTS if self._proxied}
+
+    def take_connections(self, random: Random) -> str | None:
+        """Leave a client too few connections for a while, as a server at its limit does."""
+        return self._inject(SCARCITY, random) if self._proxied else None
 
     def slow_spell(self, name: str, cause: Callable[[], object]) -> bool:
         """Call `cause`, and stop reading from this client in the middle of its next large result."""
@@ -68,7 +74,8 @@ def _serve(url: URL, pipe: Connection) -> None:
         pipe.send(proxy.url)
         while True:
             kind, random = pipe.recv()
-            pipe.send(_slow_spell(proxy) if kind == SLOW_SPELL else FAULTS[kind](proxy, random))
+            faults = {**FAULTS, SCARCITY: _take_connections}
+            pipe.send(_slow_spell(proxy) if kind == SLOW_SPELL else faults[kind](proxy, random))
 
 
 def _reset(proxy: Proxy, random: Random) -> bool:
@@ -89,6 +96,15 @@ def _delay(proxy: Proxy, random: Random) -> bool:
     proxy.mode("delay", random.choice([0.5, 2.8, 4.5, 5]))
     time.sleep(1)
     proxy.mode("pass")
+    return True
+
+
+def _take_connections(proxy: Proxy, random: Random) -> bool:
+    proxy.max_connections = random.choice([0, 2, 4])
+    if random.random() < 0.5:  # otherwise the open ones stay
+        _reset(proxy, random)
+    time.sleep(random.uniform(2, 8))
+    proxy.max_connections = math.inf
     return True
 
 

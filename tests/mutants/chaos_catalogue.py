@@ -301,6 +301,7 @@ BUGS += [
                 "                outcome = self._instead_of_start("
             ),
         ),
+        ("a task goes on without its lease", "worker.py", "self._stop_without_lease(task)", "pass"),
         (
             "a task that must start again waits for an hour",
             "runner.py",

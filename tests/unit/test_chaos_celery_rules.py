@@ -13,10 +13,11 @@ Rows = list[dict[str, Any]]
 
 
 def good_run() -> tuple[Rows, Rows]:
-    """Return a chain whose first task is retried, and a chain whose first task is killed with its process."""
+    """Return a chain whose first task is retried, one whose first task is killed, and a task that starts again."""
 
     def task(event: str, at: float, name: str, retries: int = 0) -> dict[str, Any]:
-        return {"event": event, "at": at, "name": name, "retries": retries, "acks_late": False, "host": "a", "pid": 7}
+        process = {"acks_late": False, "seconds": 0.1, "host": "a", "pid": 7}
+        return {"event": event, "at": at, "name": name, "retries": retries, **process}
 
     def chain(at: float, name: str, failures: int) -> dict[str, Any]:
         first, second = f"{name}/0", f"{name}/1"
@@ -30,6 +31,7 @@ def good_run() -> tuple[Rows, Rows]:
         *(task("start", 1, "w/0"), task("end", 1.1, "w/0")),
         task("start", 20, "x/0"),
         *(chain(0, "w", 1), chain(19, "x", 0)),
+        *(task("start", at, "y/0") | {"acks_late": True, "pid": pid} for at, pid in ((40, 8), (48, 9))),
         {"event": "setup", "at": 0, "lease": 6},
     ]
     states = {"w-0:a": "succeeded", "w-0:1.1": "succeeded", "w-1:2.1": "succeeded", "x-0:b": "dead"}
@@ -49,6 +51,18 @@ def test_a_good_run_tests_each_rule_and_violates_none() -> None:
     assert all(list(rule(Story(*good_run()))) for rule in RULES)
 
 
+def stop(process: str, at: float) -> dict[str, Any]:
+    return {"event": "stop", "at": at, "host": "a", "process": process, "seconds": 9}
+
+
+LATE_END = {"event": "end", "at": 52, "name": "y/0", "retries": 0, "pid": 8}
+
+
+def test_a_stopped_engine_explains_a_death_and_a_stopped_main_process_an_overlap() -> None:
+    events, jobs = good_run()
+    assert violated([stop("engine", 20), *events[1:], stop("main", 41), LATE_END], jobs) == set()
+
+
 PLANTED: dict[str, tuple[str, Callable[[Rows, Rows], object]]] = {
     "a follow-up is lost": ("no_task_is_lost", lambda events, _: events.__delitem__(slice(1, 3))),
     "a retry is lost": ("no_task_is_lost", lambda events, _: events.__delitem__(slice(1, 5))),
@@ -58,6 +72,8 @@ PLANTED: dict[str, tuple[str, Callable[[Rows, Rows], object]]] = {
     "another worker was killed": ("deaths_have_a_cause", lambda events, _: events[0].update(host="b", pid=None)),
     "the kill came long before": ("deaths_have_a_cause", lambda events, _: events[0].update(at=10)),
     "a death without an error": ("deaths_have_a_cause", lambda _, jobs: jobs[3].update(error_class=None)),
+    "only the main process was stopped": ("deaths_have_a_cause", lambda e, _: e.__setitem__(0, stop("main", 20))),
+    "a task outlives its engine": ("no_task_overlaps_itself", lambda e, _: e.extend([stop("engine", 41), LATE_END])),
     "a second start": ("early_tasks_start_once", lambda events, _: events.append(events[1] | {"at": 4})),
     "a follow-up overtakes": ("follow_ups_wait", lambda events, _: events[1].update(at=2.05)),
     "a retry overtakes": ("follow_ups_wait", lambda events, _: events[3].update(at=1.05)),

@@ -23,6 +23,8 @@ from rowlock import App
 from rowlock.celery import attach
 
 SLOTS = 3
+LONG = 4 * LEASE
+"""The seconds that one try in 50 takes. That is two leases."""
 config = Config.current()
 
 
@@ -63,8 +65,9 @@ signals.worker_ready.connect(lambda **_: log("ready"), weak=False)
 def work(self: Any, name: str, failures: int = 0) -> None:
     """Take a moment, and fail the first `failures` tries."""
     about = {"name": name, "retries": self.request.retries}
-    log("start", acks_late=self.acks_late, **about)
-    time.sleep(uniform(0, 0.4))
+    seconds = LONG if uniform(0, 50) < 1 else uniform(0, 0.4)
+    log("start", acks_late=self.acks_late, seconds=seconds, **about)
+    time.sleep(seconds)
     log("end", **about)
     if self.request.retries < failures:
         raise ConnectionError

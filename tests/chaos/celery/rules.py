@@ -60,6 +60,13 @@ class Story:
             if fault["component"] in ("database", "network"):  # a worker needs a while to recover
                 host = fault["detail"] if fault["component"] == "network" else None
                 yield fault["start"], fault["at"] + self.events["setup"][0]["lease"], host, None
+        for stop in self.events["stop"]:  # while only the main process is stopped, tasks keep their leases
+            if stop["process"] == "engine" and stop["seconds"] > STALL:
+                yield stop["at"], stop["at"] + stop["seconds"] + 1, stop["host"], None
+        yield from self.stalls()
+
+    def stalls(self) -> Iterator[tuple[float, float, None, None]]:
+        """Yield the times in which the machine or the database didn't answer."""
         for before, after in itertools.pairwise(each["at"] for each in self.events["beat"]):
             if after - before > STALL:
                 yield before, after, None, None
@@ -85,7 +92,8 @@ def deaths_have_a_cause(story: Story) -> Findings:
                 continue
             if starts := story.tries["start", name, retries]:
                 start, ends = starts[-1], story.tries["end", name, retries]
-                until = ends[-1]["at"] + CLAIM if ends and ends[-1]["at"] > start["at"] else start["at"] + 2 * CLAIM
+                has_ended = ends and ends[-1]["at"] > start["at"]
+                until = ends[-1]["at"] + CLAIM if has_ended else start["at"] + start["seconds"] + 2 * CLAIM
                 is_explained = any(
                     since <= until and end >= start["at"] - CLAIM and host in (None, start["host"])
                     for since, end, host, pid in story.disturbances()
@@ -104,6 +112,23 @@ def early_tasks_start_once(story: Story) -> Findings:
     for (event, name, retries), starts in story.tries.items():
         if event == "start" and starts and not starts[0]["acks_late"]:
             yield None if len(starts) == 1 else f"try {retries} of {name} started {len(starts)} times"
+
+
+def no_task_overlaps_itself(story: Story) -> Findings:
+    """A try starts again only after its process has stopped, unless the main process couldn't stop it"""
+    for (event, name, retries), starts in list(story.tries.items()):
+        for first, again in itertools.pairwise(starts if event == "start" else ()):
+            ends = [end["at"] for end in story.tries["end", name, retries] if end["pid"] == first["pid"]]
+            overlaps = first["pid"] != again["pid"] and any(at > again["at"] for at in ends[:1])
+            helpless = [(since, until, first["host"]) for since, until, _, _ in story.stalls()]
+            helpless += [(each["at"], each["at"], each["host"]) for each in story.events["kill"] if not each["pid"]]
+            stops = (each for each in story.events["stop"] if each["process"] == "main")
+            helpless += [(each["at"], each["at"] + each["seconds"], each["host"]) for each in stops]
+            is_explained = any(
+                since <= again["at"] and until >= first["at"] and host == first["host"]
+                for since, until, host in helpless
+            )
+            yield f"try {retries} of {name} ran twice at once" if overlaps and not is_explained else None
 
 
 def follow_ups_wait(story: Story) -> Findings:
@@ -127,7 +152,14 @@ def the_queue_drains(story: Story) -> Findings:
             yield None if job["state"] in ("succeeded", "dead") else f"job {job['id']} is still {job['state']}"
 
 
-RULES = (no_task_is_lost, deaths_have_a_cause, early_tasks_start_once, follow_ups_wait, the_queue_drains)
+RULES = (
+    no_task_is_lost,
+    deaths_have_a_cause,
+    early_tasks_start_once,
+    no_task_overlaps_itself,
+    follow_ups_wait,
+    the_queue_drains,
+)
 
 
 def report(folder: Path) -> int:

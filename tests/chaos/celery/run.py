@@ -11,9 +11,10 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,10 +23,10 @@ import psutil
 import sqlalchemy as sa
 from kombu.exceptions import OperationalError
 
-from chaos.config import BEAT, Config
+from chaos.config import BEAT, LEASE, Config
 from chaos.effects import EffectsLog
 from chaos.faults import Fault, Injector
-from chaos.network import Network
+from chaos.network import SCARCITY, Network
 from chaos.run import STALL_TIMEOUT, Options
 from chaos.targets import Target, create_engine
 from rowlock import RowlockError
@@ -87,20 +88,42 @@ class Host:
 
     def faults(self) -> dict[str, Fault]:
         children = {f"child-killed{'-again' * again}": self._kill_child for again in range(2)}
-        return {**children, "worker-killed": self._kill_all, "main-killed": self._kill_main, "deploy": self._deploy}
+        kills = {**children, "worker-killed": self._kill_all, "main-killed": self._kill_main, "deploy": self._deploy}
+        return {**kills, **{f"{name}-stopped": partial(self._pause, name) for name in ("main", "engine")}}
+
+    def _latest_events(self, seconds: float) -> Iterator[tuple[psutil.Process, dict[str, Any]]]:
+        """Yield each child with its last event, again and again for this long."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            with suppress(psutil.Error):
+                for child in psutil.Process(self._process.pid).children():
+                    yield from ((child, last) for last in self._events(child.pid)[-1:])
+            time.sleep(0.03)
+
+    def _pause(self, which: str, random: Random) -> str | None:
+        """Stop the main process or the engine, and resume it. Wait a little for a long task to start first."""
+        any(last.get("seconds", 0) > LEASE and time.monotonic() - last["at"] < 2 for _, last in self._latest_events(8))
+        seconds = random.choice([1, 3 * LEASE, 3 * LEASE])
+        with suppress(psutil.Error, ValueError):  # the worker has exited
+            process = psutil.Process(self._process.pid)
+            if which == "engine":  # it is forked before the pool
+                process = min(process.children(), key=lambda each: (each.create_time(), each.pid))
+            self._log.write("stop", host=self.name, process=which, seconds=seconds)
+            process.suspend()
+            time.sleep(seconds)
+            process.resume()
+            return f"SIGSTOP, and SIGCONT after {seconds:g} s"
+        return None
 
     def _kill_child(self, random: Random) -> str | None:
         """Kill a child just after its task has started, or after it has ended."""
         wanted = random.choice(["start", "start", "end"])
-        for _ in range(100):
-            with suppress(psutil.Error):
-                for child in psutil.Process(self._process.pid).children():
-                    for last in self._events(child.pid)[-1:]:
-                        if last["event"] == wanted and time.monotonic() - last["at"] < 0.05:
-                            self._log.write("kill", host=self.name, pid=child.pid)
-                            child.kill()
-                            return f"process {child.pid}, at the {wanted} of {last['name']}"
-            time.sleep(0.03)
+        for child, last in self._latest_events(3):
+            if last["event"] == wanted and time.monotonic() - last["at"] < 0.05:
+                self._log.write("kill", host=self.name, pid=child.pid)
+                with suppress(psutil.Error):
+                    child.kill()
+                    return f"process {child.pid}, at the {wanted} of {last['name']}"
         return None
 
     def _kill_all(self, _random: Random) -> str:
@@ -145,7 +168,7 @@ class CeleryRun:
             cleanup.callback(self._hosts[-1].kill)
         self._injectors = [
             Injector("database", target.faults(), 1.5 * target.pause),
-            Injector("network", network.faults(), 6),
+            Injector("network", network.faults() | {SCARCITY: network.take_connections}, 6),
             *(Injector(host.name, host.faults(), 4) for host in self._hosts),
         ]
         self._threads: list[threading.Thread] = []
