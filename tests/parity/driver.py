@@ -40,6 +40,8 @@ def main(cleanup: ExitStack) -> None:
         (program.FOLDER / "notes").write_text("")
         try:
             program.celery.control.purge()
+            if program.app and not kit.running:  # or the next worker would start the last scenario's tasks again
+                program.app.jobs.cancel(state="running")
             if not (scenario.own_worker or kit.running):
                 kit.start_worker()
             seen = scenario.run()
