@@ -67,7 +67,7 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
 from rowlock.store.row_format import MAX_CHECKED
-from rowlock.store.targets import Target
+from rowlock.store.targets import Target, UrlObject
 from rowlock.store.tenant_database import tenant_name
 from rowlock.worker.attempts.stray_tasks import current_context, open_here
 from rowlock.worker.findings import Finding, not_configured
@@ -85,7 +85,7 @@ def _embedded(app: App, *, queues: Collection[str] | None) -> AbstractAsyncConte
     return serve.embedded(app, queues=queues)
 
 
-def _in_thread(app: App, *, queues: Collection[str] | None) -> AbstractContextManager[None]:
+def _in_thread(app: App, *, queues: Collection[str] | None) -> AbstractContextManager[object]:
     from rowlock.worker.process import serve
 
     return serve.in_thread(app, queues=queues)
@@ -126,7 +126,7 @@ class Parts:
     meter: Meter = field(default_factory=Meter)
     """Counts enqueues and attempts."""
     worker: Callable[..., AbstractAsyncContextManager[object]] = _embedded
-    worker_thread: Callable[..., AbstractContextManager[None]] = _in_thread
+    worker_thread: Callable[..., AbstractContextManager[object]] = _in_thread
     lifespan: Callable[[App], AbstractAsyncContextManager[None]] = _worker_until_the_end
 
 
@@ -136,8 +136,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     A URL may be given here or in the settings, not in both. Rowlock connects to a database when it is first used.
 
     Args:
-        url_or_engine: The database named "default": a URL (sqlite:///file, postgresql://, mysql://, mariadb://), an
-            Engine, an AsyncEngine, or the pair `(engine, async_engine)`.
+        url_or_engine: The database named "default": a URL (sqlite:///file, postgresql://, mysql://, mariadb://),
+            also as pydantic's `PostgresDsn`, an Engine, an AsyncEngine, or the pair `(engine, async_engine)`.
         databases: Other databases by name.
         settings: The path of the settings file, or its content as a dict. By default `config/setting.json` in the
             working directory, if that file exists.
@@ -165,9 +165,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def __init__(
         self,
-        url_or_engine: Target | None = None,
+        url_or_engine: Target | UrlObject | None = None,
         *,
-        databases: Mapping[str, Target] | None = None,
+        databases: Mapping[str, Target | UrlObject] | None = None,
         settings: Settings | Mapping[str, Any] | str | PathLike[str] | None = None,
         include: Iterable[JobGroup | str] = (),
         max_attempts: int | EllipsisType = ...,
@@ -187,7 +187,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         loaded = Settings.load(default_file() if settings is None else settings).with_errors(errors)
         if strict:
             loaded = loaded.with_strict()
-        self._parts = Parts(loaded, self._configure(url_or_engine, databases, loaded))
+        default = str(url_or_engine) if isinstance(url_or_engine, UrlObject) else url_or_engine
+        others = {name: str(each) if isinstance(each, UrlObject) else each for name, each in (databases or {}).items()}
+        self._parts = Parts(loaded, self._configure(default, others, loaded))
         self._job_defaults: dict[str, int] = {}
         """The defaults that an adapter has changed in the section `job` of the settings."""
         self._binding = Binding()
@@ -728,7 +730,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         return self._parts.worker(self, queues=queues)
 
     @intact
-    def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[None]:
+    def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[object]:
         """Run a worker on a thread of its own during the block: `with app.worker_thread():`. See `worker`.
 
         Args:
@@ -743,6 +745,23 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         if self.settings.runtime.mode == "api":
             return nullcontext()
         return self._parts.worker_thread(self, queues=queues)
+
+    def run_burst(self, *, queues: Collection[str] | None = None) -> bool:
+        """Run a worker until no job is due or running, as `rowlock run --burst` does. It handles no signals.
+
+        Args:
+            queues: The names of the queues to serve, None for all.
+
+        Returns:
+            True, or False if the worker has stopped before that, for example after `app.stop()`.
+
+        Raises:
+            StartRefused: The declarations, the settings or the database don't allow a start, or the mode is `api`.
+        """
+        from rowlock.worker.process import serve
+
+        with self.worker_thread(queues=queues) as worker:
+            return serve.finish_burst(self, worker)
 
     def lifespan(self, _asgi: object = None) -> AbstractAsyncContextManager[None]:
         """Run a worker as long as an ASGI application: `FastAPI(lifespan=app.lifespan)`. Closes connections at the end.

@@ -96,10 +96,10 @@ class Rowlock(App):
 
     @intact
     @contextmanager
-    def worker_thread(self, *, queues: Collection[str] | None = None) -> Generator[None]:
+    def worker_thread(self, *, queues: Collection[str] | None = None) -> Generator[object]:
         """As `App.worker_thread`, for the current Flask application. `queues` is None for all."""
-        with self._per_app.serving(), super().worker_thread(queues=queues):
-            yield
+        with self._per_app.serving(), super().worker_thread(queues=queues) as running:
+            yield running
 
     def _hosted(self) -> AbstractContextManager[None]:
         return self._per_app.serving()

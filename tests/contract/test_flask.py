@@ -54,6 +54,20 @@ def site(database: Database, request: pytest.FixtureRequest) -> Iterator[Site]:
             db.engine.dispose()
 
 
+@pytest.mark.rest
+def test_a_burst_serves_the_current_application(site: Site, database: Database) -> None:
+    seen = []
+
+    @site.jobs.job(name="read")
+    def read() -> None:
+        seen.append(current_app.name)
+
+    with site.create_app(database.sync_url).app_context():
+        read.enqueue()
+        assert site.jobs.run_burst()
+        assert seen == [current_app.name]
+
+
 def test_each_job_has_a_new_context_of_its_own_application(site: Site, database: Database, tmp_path: Path) -> None:
     seen = []
 

@@ -757,6 +757,66 @@ def test_an_application_works_embedded(news: News) -> None:
     assert news.app.health()["status"] == "stopped"
 
 
+def test_a_burst_runs_what_becomes_due_and_leaves_later_jobs(news: News) -> None:
+    # contract: K1
+    @news.app.job(**POLICY, name="news.work")
+    def work(more: int) -> None:
+        if more:
+            work.enqueue(more - 1)
+
+    work.enqueue(2)
+    work.using(delay="1h").enqueue(0)
+    assert news.app.run_burst() is True
+    assert sorted(job.state for job in news.app.jobs.list().items) == ["pending"] + ["succeeded"] * 3
+    assert news.app.health()["status"] == "stopped"
+
+
+def test_a_burst_that_is_stopped_says_so_and_finishes_its_running_job(news: News) -> None:
+    # contract: K1
+    @news.app.job(**POLICY, name="news.work")
+    def work() -> None:
+        news.app.stop()
+        work.enqueue()
+
+    work.enqueue()
+    assert news.app.run_burst() is False
+    assert sorted(job.state for job in news.app.jobs.list().items) == ["pending", "succeeded"]
+
+
+def test_a_url_can_be_pydantics() -> None:
+    from pydantic import MySQLDsn, PostgresDsn
+
+    app = App(
+        PostgresDsn("postgres://shop:p%40ss@one:5432,two:5433/shop?sslmode=require"),
+        databases={"other": MySQLDsn("mysql://shop:p%40ss@three/shop")},
+    )
+    as_text = App(
+        "postgres://shop:p%40ss@one:5432,two:5433/shop?sslmode=require",
+        databases={"other": "mysql://shop:p%40ss@three:3306/shop"},
+    )
+    assert [db.url for db in app.databases.values()] == [db.url for db in as_text.databases.values()]
+    assert [db.url.password for db in app.databases.values()] == ["p@ss", "p@ss"]
+
+
+def test_a_context_without_its_annotation_gets_a_hint(news: News) -> None:
+    @news.app.job(**POLICY)
+    def first(ctx, order: int) -> None: ...
+
+    @news.app.job(**POLICY)
+    def last(order: int, context: dict[str, int]) -> None: ...
+
+    @news.app.job(**POLICY)
+    def annotated(ctx: Context, order: int, context: str) -> None: ...
+
+    for job, hint in (
+        (first, "`ctx: rowlock.Context`"),
+        (last, "`context: rowlock.Context`"),
+        (annotated, r"missing\.$"),
+    ):
+        with pytest.raises(EnqueueValueError, match=hint):
+            job.enqueue(7)
+
+
 def test_in_api_mode_serving_jobs_is_a_safe_no_op(tmp_path: Path) -> None:
     # contract: M3
     app = App(f"sqlite:///{tmp_path}/api.db", settings={"runtime": {"mode": "api"}})
@@ -771,6 +831,8 @@ def test_in_api_mode_serving_jobs_is_a_safe_no_op(tmp_path: Path) -> None:
     asyncio.run(scenario())
     with app.worker_thread():
         assert app.health()["status"] == "stopped"
+    with pytest.raises(StartRefused):
+        app.run_burst()
     assert not (tmp_path / "api.db").exists()
 
 

@@ -30,7 +30,27 @@ def in_starlette(app: App) -> Any:
     return Starlette(routes=[Mount("/ops", routes=[Mount("/jobs", app.dashboard(authorize=by_name))])])
 
 
-@pytest.mark.parametrize("mount", [in_fastapi, in_starlette])
+def in_litestar(app: App) -> Any:
+    from litestar import Litestar, asgi
+
+    jobs = asgi("/ops/jobs", is_mount=True, copy_scope=True)(app.dashboard(authorize=by_name))
+    return Litestar([jobs], logging_config=None)
+
+
+def in_litestar_behind_a_proxy(app: App) -> Any:
+    from litestar import Litestar, asgi
+
+    api = Litestar(
+        [asgi("/jobs", is_mount=True, copy_scope=True)(app.dashboard(authorize=by_name))], logging_config=None
+    )
+
+    async def with_root_path(scope: Any, receive: Any, send: Any) -> None:
+        await api({**scope, "root_path": "/ops"}, receive, send)
+
+    return with_root_path
+
+
+@pytest.mark.parametrize("mount", [in_fastapi, in_starlette, in_litestar, in_litestar_behind_a_proxy])
 @pytest.mark.rest
 def test_every_link_stays_below_the_prefix(tmp_path: Path, mount: Callable[[App], Any]) -> None:  # contract: D1
     app = App(f"sqlite:///{tmp_path}/shop.db")
@@ -55,6 +75,7 @@ def test_every_link_stays_below_the_prefix(tmp_path: Path, mount: Callable[[App]
     assert f"/ops/jobs/jobs/{id}" in seen
     assert "1 job cancelled" in ada.told(ada.post("/change", action="cancel", id=id))
     assert all(cookie.path == "/ops/jobs/" for cookie in ada.client.cookies.jar)
+    assert ada.get("").headers["location"].endswith("/ops/jobs/")
     app.close()
 
 

@@ -55,7 +55,7 @@ PUBLIC = {
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
         in_schema schedule schemas
         retention_guard schedules send_task settings steps stop subscribe subscriptions task validate worker
-        worker_thread workers load on_load
+        worker_thread run_burst workers load on_load
     """,
     "JobGroup": """
         actor app database declare job jobs site subscribe subscriptions task

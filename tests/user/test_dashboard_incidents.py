@@ -147,7 +147,7 @@ def test_a_deploy_changed_a_signature(deploy: Deploy, ann: Operator) -> None:  #
     with new.worker_thread():
         ann.opens(new)
         ann.sees("accepts=")
-        ann.clicks("No worker knows the signature of 2 due jobs")
+        ann.clicks("No worker accepts the stored signature")
         ann.finds_cause("'mail.send' with .* signature")
         ann.sees("'recipient' was removed, 'recipients' was added")
     fixed.job(name="mail.send", accepts=[upgrade])(send)

@@ -175,12 +175,12 @@ class Diagnosis:
         announced = announced_since(self._conn, since, inclusive=True)
         names = {version.job for version in announced}
         for each in due_versions(self._conn, self._db, self._now, lambda each: () if each in announced else queues):
-            what, advice = "name", "Deploy a worker that declares the job. If it was renamed, use `aliases=`."
+            what, advice = "declares", "Deploy a worker that declares the job. If it was renamed, use `aliases=`."
             if each.job in names:
-                what, advice = "signature", "Add that signature to the job's `accepts=`, or deploy code that has it."
+                what, advice = "accepts the stored signature of", "Add it to `accepts=`, or deploy code that has it."
             yield Problem(
                 ProblemKind.UNKNOWN_JOB,
-                f"No worker knows the {what} of {_capped(each.waiting)} ({each.job})",
+                f"No worker {what} {each.job}, so {_capped(each.waiting)} can't run",
                 advice,
                 ("jobs", "explain", str(each.id)),
                 needs_attention=self._older(each.run_at, GRACE),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TypeAlias
+from typing import Protocol, TypeAlias, runtime_checkable
 
 from sqlalchemy import Engine, make_url
 from sqlalchemy.engine import URL
@@ -28,6 +28,13 @@ _UNENCODED_AT = re.compile(
 )
 """A pattern for URLs with an unescaped @ in the password, which would leak into the parsed host name."""
 _EMPTY_TLS_OPTION = re.compile(r"[?&](\w*ssl[\w-]*|channel_binding)(?:=|:[\w-]*)?(?:&|$)", re.IGNORECASE)
+
+
+@runtime_checkable
+class UrlObject(Protocol):
+    """One of pydantic's URLs, such as `PostgresDsn`. `str` returns it with its password."""
+
+    def unicode_string(self) -> str: ...  # noqa: D102 - it only identifies the type
 
 
 def is_target(value: object) -> bool:

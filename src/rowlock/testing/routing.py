@@ -92,8 +92,8 @@ def other_parts(
 
 def _refuse(_app: App, *, queues: Collection[str] | None = None) -> Any:
     raise KitError(
-        "app.worker() and app.worker_thread() can't be used with a TestApp. Run the due jobs with drain() or await "
-        "adrain(), or start a real worker with t.worker()."
+        "app.worker(), app.worker_thread() and app.run_burst() can't be used with a TestApp. Run the due jobs with "
+        "drain() or await adrain(), or start a real worker with t.worker()."
     )
 
 

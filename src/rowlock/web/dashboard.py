@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs, urlencode
+from urllib.parse import parse_qs, unquote, urlencode
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.applications import Starlette
@@ -303,6 +303,16 @@ async def _form_of(request: Request) -> dict[str, list[str]]:
     return form
 
 
+def _with_whole_path(scope: Scope) -> Scope:
+    """Restore the path and `root_path` after a mount that cuts its prefix off and appends a slash, as Litestar's."""
+    path, root = scope["path"], scope.get("root_path", "").rstrip("/")
+    sent, own = unquote(scope.get("raw_path") or path), path.rstrip("/")
+    if sent == path or not sent.rstrip("/").endswith(own) or (root and f"{path}/".startswith(f"{root}/")):
+        return scope
+    whole = "/" + (sent if f"{sent}/".startswith(f"{root}/") else root + sent).lstrip("/")  # "//" would name a host
+    return {**scope, "path": whole, "root_path": whole.rstrip("/").removesuffix(own)}
+
+
 class _UnderPath:
     """ASGI middleware that also serves all pages under `path`. Only requests that have it get links with it."""
 
@@ -327,6 +337,7 @@ class _ErrorPages:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
+        scope = _with_whole_path(scope)
         request = Request(dict(scope))  # routing changes the scope
         try:
             check_request(request)

@@ -73,6 +73,8 @@ class Parameters(WireType[Arguments]):
         self.placeholder = None if late_class is None else late_class._placeholder()  # noqa: SLF001
         """The stand-in value for the `late` parameter, used when `prepare` is called without it."""
         stored = [each for each in parameters if each.name != self.context]
+        name = None if self.context else next((each.name for each in stored if each.name in ("ctx", "context")), None)
+        self._hint = f" If the worker should pass {name!r}, annotate it: `{name}: rowlock.Context`." if name else ""
         self.first = stored[0].name if stored else None
         self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
         self._call_order = [each for each in parameters if each.kind in _POSITIONAL]
@@ -139,7 +141,7 @@ class Parameters(WireType[Arguments]):
         if late is not None and self.late in self._required:
             arguments.setdefault(self.late, late)
         if not self._required <= arguments.keys():
-            raise EnqueueValueError(f"parameter {self._missing(arguments)!r} is missing.")
+            raise EnqueueValueError(f"parameter {self._missing(arguments)!r} is missing.{self._hint}")
         return arguments
 
     def call(self, function: Callable[..., Any], arguments: Arguments, context: object) -> Any:

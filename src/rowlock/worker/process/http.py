@@ -40,7 +40,7 @@ def application(http: HttpSettings, origin: str) -> Any:
         ) from error
     if not callable(found):
         raise StartRefused(
-            f"{where}, which is a {type(found).__name__}, not an ASGI application. Set it to your ASGI application."
+            f"{where}, which is a {type(found).__name__}, not an ASGI application. Name the one that uvicorn runs."
         )
     return found
 

@@ -169,20 +169,20 @@ async def embedded(
 
 
 @contextmanager
-def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generator[None]:
+def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generator[Worker]:
     """Run a worker on a thread with its own event loop while the block lasts. It handles no signals.
 
     Entering waits until the worker has started. On exit, it waits about `shutdown_ms` for running attempts.
     """
     begun = threading.Event()
     failure: list[BaseException] = []
-    ending: list[Callable[[], object]] = []
+    started: list[tuple[Worker, Callable[[], object]]] = []
 
     async def serve() -> None:
         loop, over = asyncio.get_running_loop(), asyncio.Event()
         try:
-            async with embedded(app, queues=queues, owns_loop=True):
-                ending.append(lambda: loop.call_soon_threadsafe(over.set))
+            async with embedded(app, queues=queues, owns_loop=True) as worker:
+                started.append((worker, lambda: loop.call_soon_threadsafe(over.set)))
                 begun.set()
                 await over.wait()
         finally:
@@ -202,12 +202,23 @@ def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generat
     begun.wait()
     if failure:
         raise failure[0]
+    [(worker, end)] = started
     try:
-        yield
+        yield worker
     finally:
         with suppress(RuntimeError):  # the loop is closed if the worker has ended by itself
-            ending[0]()
+            end()
         thread.join(_grace_s(app) + CUT_OFF_S + 3 * FLUSH_S + CLOSE_S)
+
+
+def finish_burst(app: AppView, worker: object) -> bool:
+    """Wait until the worker of `in_thread` is idle, and let it finish. Return False if it was stopped first."""
+    for live in tuple(_live.get(app, ())):
+        if live.worker is not None and live.worker is worker:
+            for wait in (live.worker.until_idle, live.worker.finish):
+                asyncio.run_coroutine_threadsafe(live.unless_stopped(wait()), live.loop).result()
+            return not live.stopped.is_set()
+    raise StartRefused('run_burst() needs a worker, but this process serves HTTP. Set runtime.mode to "worker".')
 
 
 async def hosted(app: AppView, host: Host) -> None:

@@ -206,7 +206,7 @@ def insert(
 ) -> tuple[str, dict[str, Any]]:
     """Build a multi-row INSERT. `now` must be in UTC, whatever the time zone of the caller's session.
 
-    A value that all rows share is passed as a single parameter. With `database`, a single row fails in any other one.
+    A value that all rows share is passed once. A one-row INSERT fails if the session isn't in the given `database`.
     """
     first = rows[0]
     params: dict[str, Any] = {"job": first.job}
