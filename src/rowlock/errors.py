@@ -173,10 +173,6 @@ class StepFailed(SafeError):
         """
 
 
-class StepAborted(StepFailed):
-    """In a clean-up, the step won't finish: the job was cancelled, timed out or crashed. It may have taken effect."""
-
-
 class SignalTimeout(StepFailed):
     """No signal came within the timeout of `ctx.wait_signal`."""
 

@@ -13,7 +13,6 @@ from chaos.history import History
 from chaos.rules import (
     batches,
     chat,
-    cleanups,
     jobs,
     keys,
     limits,
@@ -39,7 +38,6 @@ TOPICS = (
     batches,
     steps,
     chat,
-    cleanups,
     schedules,
     operations,
     retention,

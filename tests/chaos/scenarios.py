@@ -15,7 +15,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from chaos import chat, cleanups, tables
+from chaos import chat, tables
 from chaos.config import PROMPT
 from chaos.producer import ERRORS, Producer
 from rowlock import Every
@@ -168,7 +168,7 @@ def retention(p: Producer) -> None:
     time.sleep(3)
 
 
-OF_THE_OPERATOR = (cancel, replay, pause, run_time_schedule, results, cleanups.cancel_trips)
+OF_THE_OPERATOR = (cancel, replay, pause, run_time_schedule, results)
 """These bypass the network's faults. A delayed call could otherwise arrive after the one that undoes it."""
 FROM_THE_START = (retention,)
 """These of the operator also run in the warm-up, because they need much time without faults."""

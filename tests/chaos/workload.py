@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from chaos import chat, cleanups, handlers, spot_jobs, steps, tables, witness
+from chaos import chat, handlers, spot_jobs, steps, tables, witness
 from chaos.config import (
     BACKOFF,
     CLOSED,
@@ -65,8 +65,6 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
         when = "* * * * *" if name == "schedule.cron" else Every(schedule["period"])
         declare(name, handlers.tick, schedule=when, catch_up=schedule["catch_up"], overlap=schedule["overlap"])
     declare("run_time", handlers.run_time_tick)
-    declare("steps.trip", cleanups.trip, cleanup=True, queue="steps")
-    declare("steps.atrip", cleanups.atrip, cleanup=True, queue="steps")
     declare("steps.order", steps.order, keep_result=WEEK, queue="steps")
     declare("steps.chat", chat.chat, keep_result=WEEK, queue="steps")
     declare("steps.part", steps.part, keep_result=WEEK, queue="steps")

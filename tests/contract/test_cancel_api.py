@@ -70,7 +70,7 @@ def test_invalid_arguments_are_refused_before_any_change(app: App, table: JobTab
         (ArgumentError, {"id": id_, "by": "x" * 256}),
         (ArgumentError, {"id": "1a"}),
         (ArgumentError, {"id": True}),
-        (InvalidState, {"state": "dead"}),
+        (InvalidState, {"state": "succeeded"}),
         (ArgumentError, {"state": "lost"}),
         (NotFound, {"id": id_ + 1}),
         (ConnectionTypeError, {"id": id_, "connection": "here"}),
@@ -89,8 +89,7 @@ def test_cancel_works_in_the_callers_transaction(
     with Session(engine) as session:
         assert app.jobs.cancel(state="pending", connection=session) == BulkResult(3, 0)
         assert app.jobs.cancel(hold.id, connection=session, by="ada") is State.RUNNING
-        with pytest.raises(InvalidState, match="cancelled"):
-            app.jobs.cancel(ids[0], connection=session)
+        assert app.jobs.cancel(ids[0], connection=session) is State.CANCELLED
         session.rollback()
     assert (table.states(ids), table.cancels(), app.audit.list().items) == (["pending"] * 3, {}, [])
     with Session(engine) as session, session.begin():

@@ -79,7 +79,13 @@ def test_a_running_job_only_gets_a_cancel_request(jobs: JobTable) -> None:
         assert [tuple(row) for row in connection.execute(sa.select(schema.cancel))] == [(hold.id, jobs.now(), "ada")]
 
 
-@pytest.mark.parametrize("state", ["succeeded", "dead", "blocked", "cancelled"])
+def test_a_second_cancel_changes_nothing(jobs: JobTable) -> None:  # contract: O4
+    [id_] = jobs.add(state="cancelled", finished_at=jobs.now())
+    before = jobs.row(id_)
+    assert (cancel(jobs, id_), jobs.row(id_), jobs.cancels()) == ("cancelled", before, {})
+
+
+@pytest.mark.parametrize("state", ["succeeded", "dead", "blocked"])
 def test_a_finished_job_cannot_be_cancelled(jobs: JobTable, state: str) -> None:
     # contract: O4
     [id_] = jobs.add(state=state, finished_at=jobs.now())

@@ -28,7 +28,7 @@ from rowlock.features.batches import callbacks
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.retention import sql as retention
-from rowlock.features.steps import children, journal, runner, sql, waking
+from rowlock.features.steps import children, journal, sql, statements, waking
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
@@ -272,7 +272,7 @@ def test_an_attempt_that_has_lost_its_job_saves_nothing(shop: Shop) -> None:  # 
 @only_logic
 def test_a_lost_reply_repeats_the_write_and_takes_one_signal(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: U4, U8
-    monkeypatch.setattr(runner, "RETRY_S", 0)
+    monkeypatch.setattr(statements, "RETRY_S", 0)
     db, failed = shop.t.databases["default"], set[str]()
     run, save = db.run, sql.save
     saved: list[str] = []
@@ -496,27 +496,17 @@ def test_a_commit_that_is_refused_fails_its_step(shop: Shop, monkeypatch: pytest
     assert (shop.run(id, 2), shop.calls, shop.t.steps(id)["book"].status) == ("succeeded", ["book"], "done")
 
 
-def test_a_wait_that_a_deploy_removes_or_moves_no_longer_counts_as_waiting(shop: Shop) -> None:  # contract: U12, U14
-    t, names = shop.t, ["old"]
+def test_a_wait_that_a_succeeded_job_has_left_out_is_shown_as_skipped(shop: Shop) -> None:  # contract: U14
+    names = ["old"]
 
     @shop.job()
     def order(ctx: Context) -> None:
         for name in names:
-            ctx.wait_signal(name, Signal[None](name), timeout="1d" if name == "old" else "1h")
-
-    def deploy(*new: str) -> dict[str, str]:
-        names[:] = new
-        t.jobs.run_now(id)
-        t.drain()
-        return {name: step.status for name, step in t.steps(id).items()}
+            ctx.sleep(name, 1)
 
     shop.run(id := order.enqueue().id)
-    until = t.steps(id)["old"].until
-    t.advance(minutes=10)
-    assert deploy("new", "old") == {"old": "skipped", "new": "waiting"}
-    assert deploy("old") == {"old": "waiting", "new": "skipped"}
-    assert t.jobs.explain(id).facts["until"] == until
-    assert deploy() == {"old": "skipped", "new": "skipped"}
+    names.clear()
+    assert (shop.run(id), shop.t.steps(id)["old"].status) == ("succeeded", "skipped")
 
 
 @only_logic
@@ -857,29 +847,6 @@ def test_a_second_cancel_right_after_a_replay_reaches_the_children(shop: Shop) -
     shop.broken = set()
     t.jobs.replay(id)
     assert (shop.run(id, 2), shop.calls) == ("succeeded", [1, 2])
-
-
-@pytest.mark.parametrize("is_cancelled", [False, True])
-def test_a_removed_wait_for_children_passes_on_a_cancel_until_they_end(shop: Shop, is_cancelled: bool) -> None:
-    # contract: U11, U12
-    t, has_child = shop.t, True
-
-    @shop.job()
-    def order(ctx: Context) -> None:
-        if has_child:
-            ctx.child("c", shop.day.using(delay="15m").prepare(1))
-        ctx.sleep("rest", "1d")
-
-    shop.run(id := order.enqueue().id)
-    has_child = False
-    t.jobs.run_now(id)
-    t.drain()
-    if is_cancelled:
-        t.jobs.cancel(id)
-    shop.run(id, 2)
-    step = t.steps(id)["c"]
-    assert (step.status, *step.children) == (("again", "cancelled") if is_cancelled else ("skipped", "succeeded"))
-    assert t.steps(id)["rest"].status == "waiting"
 
 
 def test_a_replay_of_a_parent_replays_only_its_failed_children(shop: Shop) -> None:  # contract: U11

@@ -1,7 +1,8 @@
-"""Generated handlers take the same branches, wherever they are interrupted (U5, U6, U19).
+"""Generated handlers take the same branches, wherever they are interrupted (U5, U6, U12, U20).
 
 A program is a tree of nodes. It runs once without an interruption, and then once for each of its checkpoints, with a
-crash just before that checkpoint's write. A third set of runs is cancelled after that crash.
+crash just before that checkpoint's write. A third set of runs is cancelled after that crash, and must compensate. No run
+may take unchanged code for changed code.
 `ROWLOCK_TEST_PROGRAMS=500` tries more programs.
 """
 
@@ -9,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
@@ -19,7 +20,7 @@ from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 from rowlock import Context, Dead, Retry, Signal, Snooze
-from rowlock.errors import StepAborted, StepFailed
+from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
 from support.live import hang_until_timeout
 from support.shop import Shop, only_logic, open_shop
@@ -31,6 +32,7 @@ Node = tuple[Any, ...]
 calls = st.tuples(st.sampled_from(["astep", "atransaction"]), st.sampled_from(["ok", "ok", "flaky", "dead", "retry"]))
 cancellations = st.tuples(st.sampled_from(["timeout", "race", "group"]))
 waits = st.tuples(st.sampled_from(["sleep", "signal", "no signal", "child", "dead child"]))
+markers = st.tuples(st.sampled_from(["add", "add and drop", "patched"]))
 aborts = st.tuples(st.just("abort"), st.sampled_from(["cancel", "deadline"]), st.integers(0, 2))
 
 
@@ -42,10 +44,15 @@ def with_try(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
     return nodes | st.tuples(st.just("try"), nodes, nodes)
 
 
-branches = sequences(with_try(calls | cancellations), 2)
+branches = sequences(with_try(calls | cancellations | markers), 2)
 programs = st.tuples(
     st.just("all"),
-    sequences(with_try(st.one_of(calls, cancellations, waits, st.tuples(st.just("gather"), branches, branches))), 3),
+    sequences(
+        with_try(
+            st.one_of(calls, cancellations, waits, waits, markers, st.tuples(st.just("gather"), branches, branches))
+        ),
+        3,
+    ),
     aborts | calls,
 )
 
@@ -68,6 +75,7 @@ class Run:
     passed: set[str] = field(default_factory=set)
     """The steps after which their branch has called another function."""
     repeated: list[str] = field(default_factory=list)
+    undone: list[str] = field(default_factory=list)
 
     @property
     def effects(self) -> set[Any]:
@@ -77,20 +85,23 @@ class Run:
 class Interpreter:
     """One attempt of a program. `seen` has a (step, what it gave) for each step of a branch so far."""
 
-    def __init__(self, shop: Shop, ctx: Context, run: Run) -> None:
-        self.shop, self.ctx, self.run = shop, ctx, run
+    def __init__(self, shop: Shop, ctx: Context, run: Run, undo: Any) -> None:
+        self.shop, self.ctx, self.run, self.undo = shop, ctx, run, undo
 
     async def handle(self) -> None:
         seen = self.run.seen = []
-        try:
-            await self.call("astep", "first", "ok", seen)  # it reads the steps, which a short timeout could interrupt
+        # This also reads the steps, which a short timeout could interrupt.
+        await self.marker("add", "first")
+        with suppress(StepFailed):
             await self.node(self.run.program, "", seen)
-        except StepAborted:
-            await self.call("atransaction", "undo", "flaky", seen)
-            await self.call("astep", "undo more", "ok", seen)
-            raise
-        except StepFailed:
-            pass
+
+    async def marker(self, kind: str, name: str) -> None:
+        if kind == "patched":
+            await self.ctx.apatched(name)
+            return
+        await self.ctx.aadd_compensation(name, self.undo.prepare(self.ctx.id, name))
+        if kind == "add and drop":
+            await self.ctx.adrop_compensation(name)
 
     async def function(self, name: str, behaviour: str, before: tuple[Any, ...]) -> str:
         run = self.run
@@ -119,6 +130,7 @@ class Interpreter:
             raise
 
     async def call(self, method: str, name: str, behaviour: str, seen: list[Any]) -> None:
+        name += " hang" * (behaviour == "hang")
         await self.observe(name, getattr(self.ctx, method)(name, self.function, name, behaviour, tuple(seen)), seen)
 
     async def gather(self, branches: list[Any], name: str, seen: list[Any]) -> None:
@@ -126,11 +138,11 @@ class Interpreter:
         runs = (self.node(node, f"{name}/{n}", each[n]) for n, node in enumerate(branches))
         errors = [error for error in await asyncio.gather(*runs, return_exceptions=True) if error]
         seen += [item for branch in each for item in branch[len(seen) :]]
-        if errors:  # first those that end the attempt, then an abort
-            raise min(errors, key=lambda error: (isinstance(error, StepFailed), not isinstance(error, StepAborted)))
+        if errors:  # first those that end the attempt
+            raise min(errors, key=lambda error: isinstance(error, StepFailed))
 
     async def cancellation(self, kind: str, name: str, seen: list[Any]) -> None:
-        hanging = self.call("astep", f"{name} hang", "hang", list(seen))
+        hanging = self.call("astep", name, "hang", list(seen))
         if kind == "timeout":
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(hanging, 0.005)
@@ -141,13 +153,10 @@ class Interpreter:
                 task.cancel()
             await asyncio.gather(*done)
         else:
-            try:
+            with suppress(BaseExceptionGroup):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(hanging)
                     group.create_task(self.call("astep", name, "dead", seen))
-            except BaseExceptionGroup as errors:
-                if aborted := errors.subgroup(StepAborted):
-                    raise aborted.exceptions[0] from None
         seen.append((f"{name} hang", "cancelled"))
 
     def wait(self, kind: str, name: str) -> Any:
@@ -165,16 +174,14 @@ class Interpreter:
             case ("try", body, otherwise):
                 try:
                     await self.node(body, f"{name}/try", seen)
-                except StepAborted:
-                    raise
                 except StepFailed:
                     await self.node(otherwise, f"{name}/except", seen)
             case ("gather", *parts):
                 await self.gather(parts, name, seen)
             case ("abort", how, others):
-                await self.gather([("astep", how), *[("beside",)] * others], name, seen)
-            case ("beside",):
-                await self.call("astep", f"{name} hang", "hang", seen)
+                await self.gather([("astep", how), *[("astep", "hang")] * others], name, seen)
+            case ("add" | "add and drop" | "patched" as kind,):
+                await self.marker(kind, name)
             case ("timeout" | "race" | "group" as kind,):
                 await self.cancellation(kind, name, seen)
             case (kind,):
@@ -190,9 +197,13 @@ class Workflows:
         self.t, self.runs, self._save = shop.t, dict[int, Run](), sql.save
         shop.broken = {2}
 
-        @shop.job(cleanup=True)
+        @shop.job()
+        def undo(id: int, name: str) -> None:
+            self.runs[id].undone.append(name)
+
+        @shop.job()
         async def workflow(ctx: Context) -> None:
-            await Interpreter(shop, ctx, self.runs[ctx.id]).handle()
+            await Interpreter(shop, ctx, self.runs[ctx.id], undo).handle()
 
         self.job = workflow
 
@@ -217,19 +228,30 @@ class Workflows:
             if not (left := t.jobs.list(job="workflow", state="pending").items):
                 return [t.jobs.get(id).state for id in ids]
             for job in left:
-                if runs[job.id].cancels and runs[job.id].crashed and job.run_at > t.now + timedelta(minutes=50):
+                if (
+                    runs[job.id].cancels
+                    and runs[job.id].crashed
+                    and timedelta(minutes=50) < job.run_at - t.now < timedelta(days=1)
+                ):
                     runs[job.id].called.clear()
                     runs[job.id].was_cancelled = True
                     t.jobs.cancel(job.id)
             t.advance(minutes=10)
         raise AssertionError(f"these never end: {[runs[job.id] for job in left]}")
 
+    def owed(self, run: Run) -> list[str]:
+        """Return the compensations that a run's job has added and not dropped, newest first."""
+        [id] = [id for id, each in self.runs.items() if each is run]
+        steps = self.t.app.steps.get(id).steps[::-1]
+        dropped = {step.name for step in steps if step.kind == "drop"}
+        return [step.name for step in steps if step.kind == "compensation" and step.name not in dropped]
+
 
 @only_logic
 @pytest.mark.rest
 def test_a_handler_takes_the_same_branches_wherever_it_is_interrupted(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:  # contract: U5, U6, U19
+) -> None:  # contract: U5, U6, U12, U20
     workflows = Workflows(shop)
     finish = workflows.finish
     monkeypatch.setattr(sql, "save", workflows.save)
@@ -243,19 +265,21 @@ def test_a_handler_takes_the_same_branches_wherever_it_is_interrupted(
     @example(("all", ("race",), ("group",), ("timeout",), ("sleep",), ("abort", "cancel", 1)))
     @example(("all", ("try", ("astep", "retry"), ("child",)), ("signal",), ("abort", "deadline", 1)))
     @example(("all", ("try", ("gather", ("astep", "dead"), ("atransaction", "flaky")), ("no signal",))))
+    @example(("all", ("gather", ("add",), ("add and drop",)), ("patched",), ("sleep",), ("add",), ("dead child",)))
     def check(program: Node) -> None:
         [state] = finish([plain := Run(program)])
-        assert (plain.repeated, state == "succeeded" or "undo more" in plain.seen[-1]) == ([], True)
+        assert (plain.repeated, plain.undone) == ([], [] if state == "succeeded" else workflows.owed(plain))
         crashes = [Run(program, number + 1) for number in range(plain.writes)]
         for run, end in zip(crashes, finish(crashes), strict=True):
             assert (end, run.seen, run.effects, run.repeated) == (state, plain.seen, plain.effects, []), run.crash_at
+            assert sorted(run.undone) == sorted(plain.undone), run.crash_at
 
         if state == "succeeded":
             stopped = [Run(program, number + 1, cancels=True) for number in range(plain.writes)]
             for run, end in zip(stopped, finish(stopped), strict=True):
-                called = Counter(name for name, _ in run.called)
                 if run.was_cancelled:
-                    assert (end, called) == ("cancelled", {"undo": 2, "undo more": 1}), run.crash_at
+                    assert (end, run.called, run.undone) == ("cancelled", [], workflows.owed(run)), run.crash_at
             assert stopped[0].was_cancelled
+        assert not shop.t.jobs.list(error="rowlock.errors.StepError").items
 
     check()

@@ -106,26 +106,26 @@ def test_a_handler_process_publishes_continues_and_names_its_step(
 @pytest.mark.parametrize(
     ("executor", "how"), [("thread", "kill"), ("process", "exit"), ("process", "cancel"), ("process", "timeout")]
 )
-def test_a_job_cleans_up_after_its_only_attempt(
+def test_a_job_compensates_after_its_only_attempt(
     kill_kit: Callable[..., KillKit], dialect: str, executor: str, how: str
 ) -> None:
-    # contract: U19
+    # contract: U20
     kit = kill_kit(
         f"""
         import os
-        from rowlock.errors import StepAborted
 
         def charge(ctx):
             os._exit(1) if {how == "exit"} else hold("charging", ctx)
 
-        @jobs.job(name="order", max_attempts=1, timeout={5 if how == "timeout" else 30}, cleanup=True,
+        @jobs.job(name="refund", max_attempts=3, timeout=30)
+        def refund() -> None:
+            note("refund")
+
+        @jobs.job(name="order", max_attempts=1, timeout={5 if how == "timeout" else 30},
                   overrun=0.1, executor={executor!r})
         def order(ctx: Context) -> None:
-            try:
-                ctx.step("charge", charge, ctx)
-            except StepAborted:
-                ctx.step("refund", note, "refund")
-                raise
+            ctx.add_compensation("refund", refund.prepare())
+            ctx.step("charge", charge, ctx)
         """,
         beside=True,
         job={"poll_ms": 20},
@@ -140,5 +140,38 @@ def test_a_job_cleans_up_after_its_only_attempt(
         worker.kill()
         worker.reap()
         kit.start()
-    wait_until(lambda: jobs.get(id).cleanup == "done", what=kit.story)
+    wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
     assert (jobs.get(id).state, len(kit.effects("refund"))) == ("cancelled" if how == "cancel" else "dead", 1)
+
+
+@pytest.mark.parametrize("executor", ["thread", "process"])
+def test_compensations_go_on_in_order_after_a_kill(kill_kit: Callable[..., KillKit], executor: str) -> None:
+    # contract: U20
+    kit = kill_kit(
+        f"""
+        @jobs.job(name="undo", max_attempts=3, timeout=30)
+        def undo(ctx: Context, what: str) -> None:
+            if what == "refund" and ctx.attempt == 1:
+                hold("refunding", ctx)
+            note(what)
+
+        @jobs.job(name="order", max_attempts=1, timeout=30, executor={executor!r})
+        def order(ctx: Context) -> None:
+            note("handler")
+            ctx.add_compensation("release", undo.prepare("release"))
+            ctx.add_compensation("refund", undo.prepare("refund"))
+            ctx.step("ship", int, "no number")
+        """,
+        beside=True,
+        job={"poll_ms": 20},
+    )
+    jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
+    worker = kit.start()
+    kit.wait_for("refunding")
+    worker.kill()
+    worker.reap()
+    assert (jobs.get(id).state, kit.effects("release")) == ("pending", [])
+    kit.start()
+    wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
+    assert [len(kit.effects(each)) for each in ("handler", "refund", "release")] == [1, 1, 1]
+    assert (jobs.get(id).state, jobs.get(id).error_class) == ("dead", "builtins.ValueError")

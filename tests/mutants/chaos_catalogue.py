@@ -84,10 +84,6 @@ BUGS: list[Mutant] = [
         ),
     ),
     bug(
-        "steps: the cancel of a running job also cancels its clean-up",
-        Change(f"{STORE}/jobs/settle.py", "forget(conn, db, lock_requests(conn, db, [s.id]))", "pass"),
-    ),
-    bug(
         "steps: a transaction commits before its checkpoint",
         Change(
             f"{FEATURES}/steps/runner.py",

@@ -180,7 +180,7 @@ class Model:
             self._leave(record, "cancelled", "cancelled")
             return "cancelled"
         if record.state not in ("pending", "running"):
-            return "refused"
+            return "cancelled" if record.state == "cancelled" else "refused"
         self.asked.add(id_)
         return "running"
 

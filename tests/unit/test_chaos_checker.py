@@ -80,7 +80,6 @@ class Evidence:
         self.events += [{"event": "beat", "at": n / 4, "worker": 7, "host": "worker-1"} for n in range(840)]
         self._jobs()
         self._ownership()
-        self._cleanups()
         self._limits_and_keys()
         self._batches_and_schedules()
         self._operations()
@@ -106,16 +105,6 @@ class Evidence:
         self.fail("overrun", 10, 14, "returned", "timed_out")
         self.add("expired", "plain.1", 6, 11, expires=1)
         self.cancel("expired")
-
-    def _cleanups(self) -> None:
-        for id, item, cancels in ((700, "trip", 1), (701, "trip twice", 2)):
-            row = {"id": id, "job": "steps.trip", "payload": json.dumps({"item": item}), "state": "cancelled"}
-            self.rows[item] = row | {"created_at": 9, "finished_at": 14}
-            self.tables["rowlock_job"].append(self.rows[item])
-            self.log("trip_begun", 10, item=item)
-            for _ in range(cancels):
-                self.log("trip_cancel", 11, item=item)
-        self.insert("chaos_effect", execution="undo", item="trip")
 
     def _ownership(self) -> None:
         self.add("result", "result.async", 104, 105, attempt=2)
@@ -442,9 +431,6 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "signals: twice": lambda e: e.tables["rowlock_result"][-1].update(value='["v", "0", "1", "2", "early", "early"]'),
     "wake_ups: a short sleep that ended late": lambda e: e.tables["rowlock_step"][0].update(until=12.1),
     "wake_ups: an early end": lambda e: e.event("step_awake", None).update(at=12.5),
-    "cleanups: skipped": lambda e: e.tables["chaos_effect"].remove({"execution": "undo", "item": "trip"}),
-    "cleanups: twice": lambda e: e.insert("chaos_effect", execution="again", item="trip"),
-    "cleanups: the job succeeds": lambda e: e.rows["trip"].update(state="succeeded"),
     "schedules: twice": lambda e: e.duplicate("all20"),
     "schedules: a gap": lambda e: e.delete("all20"),
     "schedules: stopped": lambda e: e.delete("latest30"),

@@ -65,7 +65,7 @@ PUBLIC = {
         delay enqueue enqueue_many executor expires handler lease limit lock
         max_attempts name overrun prepare priority queue result retry_on schedule send timeout
         asignal signal apublished published
-        transactional using wait_result count_interruptions soft_timeout drop_arguments cleanup
+        transactional using wait_result count_interruptions soft_timeout drop_arguments
     """,
 }
 

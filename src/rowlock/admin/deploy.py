@@ -7,7 +7,7 @@ from rowlock.store.admin.runnable import own_jobs
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
 from rowlock.worker.application import AppView
-from rowlock.worker.feature import start_refusals
+from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.registry import KnownVersions
 
 
@@ -16,4 +16,5 @@ def deployment_problems(app: AppView, db: Database) -> list[str]:
     db.run(payload_schemas.load)
     known = KnownVersions(app, db)
     left = db.run(left_behind, known, own_jobs(known))
-    return [*left.values(), *db.run(start_refusals, app)]
+    stored = [message for feature in features_of(app) for message in db.run(feature.check_deploy, app)]
+    return [*left.values(), *stored, *db.run(start_refusals, app)]

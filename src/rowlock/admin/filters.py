@@ -36,6 +36,8 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
     """The maximum number of jobs to change, the oldest first. The default is all."""
     dry_run: bool
     """Change nothing, and return what would be changed."""
+    force: bool
+    """Let a cancel, a purge or a restart drop outstanding compensations, so that they never run."""
     progress: Callable[[int], object] | None
     """Called after each step of 200 jobs with the number changed so far. If it raises, the change stops there."""
 

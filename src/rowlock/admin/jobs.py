@@ -64,7 +64,9 @@ def _page_query(filter: JobFilter, limit: int, after: int | None, timeout: Durat
     return partial(scan, filter=wanted, limit=limit, after=after, timeout_s=checked_timeout(timeout).total_seconds())
 
 
-def _check_replay_options(action: Action, *, runnable: bool, restart: bool) -> None:
+def _check_replay_options(action: Action, *, runnable: bool, restart: bool, force: bool) -> None:
+    if force and not (restart or action in {Action.CANCEL, Action.PURGE}):
+        raise ArgumentError("Only a cancel, a purge and a replay with `restart` take `force`. Leave it out.")
     if (runnable or restart) and action is not Action.REPLAY:
         raise ArgumentError(
             f"Only replay() takes `{'runnable' if runnable else 'restart'}`. Leave it out of {action}()."
@@ -235,7 +237,8 @@ class StoredJobs:
             id: The id of one job. Leave it out to select jobs by filters.
             runnable: Select only blocked jobs that this program can now run, as after a deploy. They keep their attempt
                 counts and expiry. This needs no other filter.
-            restart: Delete the jobs' saved steps, signals and published values, so that every step runs again.
+            restart: Delete the jobs' saved steps, signals and published values, so that every step runs again, with
+                a higher `run_number`. A job that has compensated needs this.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
             **options: The filters and other options of `ChangeOptions`.
 
@@ -275,7 +278,7 @@ class StoredJobs:
     def purge(
         self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """Delete dead and blocked jobs.
+        """Delete dead and blocked jobs, except those with outstanding compensations, and the compensations' own.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
@@ -388,8 +391,10 @@ class StoredJobs:
 
         A pending job is cancelled at once, and its key is free. For a running one, its worker is asked to stop the
         handler. It sees this within one poll: `ctx.stopping` is set, and an async handler is cancelled at its next
-        await. The job is then cancelled and never tried again, unless the handler has completed its work. A job with
-        `cleanup=True` first runs once more to clean up, unless you cancel it again.
+        await. The job is then cancelled and never tried again, unless the handler has completed its work.
+
+        A job with compensations stays pending until they have run. It can also be cancelled while it is dead or
+        blocked, by its id or with a filter by that state. Cancelling a job again changes nothing.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
@@ -397,13 +402,14 @@ class StoredJobs:
             **options: The filters and other options of `ChangeOptions`.
 
         Returns:
-            For an `id`, the job's state now: cancelled, running, or pending for its clean-up. Otherwise a `BulkResult`
-            that counts all of these. A job whose row is locked at that moment counts as running.
+            For an `id`, the job's state now: cancelled, running, pending while it compensates, or dead after that.
+            Otherwise a `BulkResult` that counts the changed jobs. One whose row is locked counts as running.
 
         Raises:
             ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
             NotFound: There is no job with this `id`.
-            InvalidState: The state of the job with this `id` doesn't allow it.
+            InvalidState: The state of the job with this `id` doesn't allow it, or it is a compensation.
+            KeyTaken: The job with this `id` is dead or blocked, and another active job has its key.
         """
         return run(*self._change(Action.CANCEL, id, **options), connection, who="jobs.cancel")
 
@@ -448,7 +454,11 @@ class StoredJobs:
         db = self._database(database)
         return db, bulk.one(Update(db, **new), checked_id(id), by=checked_by(by), **new)
 
-    def _requeue(self, action: Action, db: Database, wanted: Filter, *, runnable: bool, restart: bool) -> bulk.Change:
+    def _changing(
+        self, action: Action, db: Database, wanted: Filter, *, runnable: bool, restart: bool, force: bool
+    ) -> bulk.Change:
+        if action in _CHANGES:
+            return Purge(db, force=force) if action is Action.PURGE else RunNow(db)
         versions = KnownVersions(self._app, db)
         if action is Action.RERUN:
             return Rerun(db, versions)
@@ -456,7 +466,7 @@ class StoredJobs:
             return ReplayRunnable(db, versions)
         # Somebody cancelled those jobs on purpose, so a filter such as `job=…` must not bring them back.
         cancelled = wanted.state is not None or replace(wanted, ids=None) == Filter()
-        return Replay(db, versions, cancelled=cancelled, restart=restart)
+        return Replay(db, versions, cancelled=cancelled, restart=restart, force=force)
 
     def _change(
         self,
@@ -465,6 +475,7 @@ class StoredJobs:
         *,
         runnable: bool = False,
         restart: bool = False,
+        force: bool = False,
         ids: Collection[int | str] | None = None,
         limit: int | None = None,
         dry_run: bool = False,
@@ -480,7 +491,7 @@ class StoredJobs:
             raise ArgumentError(
                 f"`progress` is {shown(progress)}. Pass a function that takes the number of changed jobs."
             )
-        _check_replay_options(action, runnable=runnable, restart=restart)
+        _check_replay_options(action, runnable=runnable, restart=restart, force=force)
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(
                 f"{action}() takes either an id or filters and a limit, but it got both. Leave out the id "
@@ -494,13 +505,9 @@ class StoredJobs:
             )
         if action is Action.CANCEL:
             if id is None:
-                return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, progress=progress)
-            return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run)
-        changing = (
-            _CHANGES[action](db)
-            if action in _CHANGES
-            else self._requeue(action, db, wanted, runnable=runnable, restart=restart)
-        )
+                return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, force=force, progress=progress)
+            return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run, force=force)
+        changing = self._changing(action, db, wanted, runnable=runnable, restart=restart, force=force)
         if id is None:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:

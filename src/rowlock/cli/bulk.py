@@ -35,15 +35,15 @@ Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs th
 Restart = Annotated[
     bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
 ]
+Force = Annotated[bool, typer.Option("--force", help="Drop outstanding compensations, so that they never run.")]
+_OWN_OPTIONS = {"runnable": {"replay"}, "restart": {"replay"}, "force": {"replay", "purge", "cancel"}}
+"""The options that only some verbs have."""
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
 
 
 def _command(verb: str, done: str, help: str) -> Callable[..., None]:
-    """Create the command for `verb`. Only replay has --runnable and --restart.
-
-    `done` is the verb's participle, for messages.
-    """
+    """Create the command for `verb`. `done` is its participle, for messages."""
 
     @exit_on_error
     @with_filters
@@ -52,6 +52,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         app: Application = None,
         runnable: Runnable = False,
         restart: Restart = False,
+        force: Force = False,
         limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
@@ -75,7 +76,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
             if runnable or restart:
                 method = partial(method, runnable=runnable, restart=restart)
-            run = partial(method, id, by=by, **filter)
+            run = partial(method, id, by=by, force=force, **filter)
             if id is not None and verb == "cancel":
                 _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
                 _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
@@ -88,10 +89,9 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
                 note_unknown(loaded_app, filter.get("job"))
             _print_result(scope, results, done, dry_run=dry_run, json=json)
 
-    if verb != "replay":  # Typer reads the options from the signature
-        signature = inspect.signature(change, eval_str=True)
-        parameters = [each for each in signature.parameters.values() if each.name not in {"runnable", "restart"}]
-        vars(change)["__signature__"] = signature.replace(parameters=parameters)
+    signature = inspect.signature(change, eval_str=True)  # Typer reads the options from it
+    parameters = [each for each in signature.parameters.values() if verb in _OWN_OPTIONS.get(each.name, {verb})]
+    vars(change)["__signature__"] = signature.replace(parameters=parameters)
     change.__doc__ = help
     return change
 
@@ -107,7 +107,8 @@ replay = _command(
 
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
 
-    A job with steps goes on after the saved ones, unless --restart is given.
+    A job with steps goes on after the saved ones, unless --restart is given. Once its compensations have begun, a
+    replay goes on with them, and only --restart runs its handler again.
 
     After a deploy, --runnable selects the jobs that were blocked as unknown_job, schema_mismatch or invalid_policy, and
     that this program can now run. They keep their attempt counts and expiry. It needs no other filter.
@@ -129,6 +130,8 @@ purge = _command(
     Pass an ID, or at least one filter. Every given filter must match. Before it deletes several jobs, the command
     asks, unless --yes is given. It reports its progress on stderr.
 
+    Jobs with outstanding compensations, and the compensations' own jobs, stay unless --force is given.
+
     \b
     Examples:
       rowlock jobs purge 42 newsroom.main:app
@@ -143,9 +146,11 @@ cancel = _command(
 
     Pass an ID, or at least one filter. Every given filter must match. A pending job is cancelled at once. For a
     running one, its worker is asked to stop the handler, and sees this within a poll. The job is then cancelled and
-    never tried again, unless the handler has completed its work. A job with cleanup=True first runs once more to clean
-    up, unless you cancel it again. Before it cancels several jobs, the command asks,
+    never tried again, unless the handler has completed its work. Before it cancels several jobs, the command asks,
     unless --yes is given.
+
+    A job with compensations runs them first, unless --force is given. It can also be cancelled while it is dead or
+    blocked, by its ID or with that --state. Cancelling a job again changes nothing.
 
     \b
     Examples:
@@ -298,5 +303,7 @@ def _print_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
     now = "would be" if dry_run else "is"
     message = f"is running, and its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
     if state == "pending":
-        message = "will run once more to clean up, and then be cancelled"
+        message = f"{now} compensating, and ends after that"
+    elif state == "dead":
+        message = "is dead, and its compensations have begun already. `jobs explain` says how far they are"
     output.answer(f"job {id} {message}", {"id": id, "state": state, "dry_run": dry_run}, json=json)

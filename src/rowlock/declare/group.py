@@ -360,11 +360,6 @@ class JobGroup(JobDecorators):
         policy = read_policy(options, _OPTIONS, job=where, name=name, database=self.database)
         schedule = read_schedule(options, job=where)
         _refuse_process(policy, where, handler)
-        if policy.cleanup and policy.transactional:
-            raise DeclarationError(
-                f"{where}: cleanup=True needs steps, which a transactional job can't have. Remove transactional=True, "
-                "and use ctx.transaction."
-            )
 
         def read_codecs() -> Codecs:
             present = parameters if isinstance(parameters, Parameters) else parameters()

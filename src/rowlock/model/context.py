@@ -17,7 +17,19 @@ from rowlock.model.batches import Batch, batch_id
 from rowlock.model.durations import Duration
 from rowlock.model.outcomes import AnyOutcome
 from rowlock.model.progress import checked_progress
-from rowlock.model.steps import ChildCall, ChildrenWait, Published, Signal, SignalWait, Sleep, StepMethods, run_number
+from rowlock.model.steps import (
+    AddCompensation,
+    ChildCall,
+    ChildrenWait,
+    DropCompensation,
+    Patched,
+    Published,
+    Signal,
+    SignalWait,
+    Sleep,
+    StepMethods,
+    run_number,
+)
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import Connection
@@ -26,6 +38,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_Async: TypeAlias = Coroutine[Any, Any, T]
 _AsyncChild: TypeAlias = ChildCall[Callable[..., Coroutine[Any, Any, T | AnyOutcome]]]
 _SyncChild: TypeAlias = ChildCall[Callable[..., T | AnyOutcome]]
 
@@ -178,7 +191,7 @@ class Context:
 
     @property
     def run_number(self) -> int:
-        """1 at first, and one more after each `continue_as_new`. Put it into idempotency keys, together with `id`."""
+        """1 at first, and one more after each `continue_as_new` or restart. Put it into idempotency keys, with `id`."""
         return run_number(self.headers)
 
     @property
@@ -252,9 +265,9 @@ class Context:
         """
         return self._steps.step(name, function, args, kwargs)
 
-    async def astep(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def astep(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> _Async[T]:
         """`step` for an async function, with the same arguments, result and errors. Several can run in parallel."""
-        return await self._steps.astep(name, function, args, kwargs)
+        return self._steps.astep(name, function, args, kwargs)
 
     def transaction(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a step whose database writes, enqueues and signals commit with its result, and so happen exactly once.
@@ -275,11 +288,11 @@ class Context:
         """
         return self._steps.transaction(name, function, args, kwargs)
 
-    async def atransaction(
+    def atransaction(
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T:
+    ) -> _Async[T]:
         """`transaction` for an async function, which writes with `ctx.aconnection` or `ctx.asession()`."""
-        return await self._steps.atransaction(name, function, args, kwargs)
+        return self._steps.atransaction(name, function, args, kwargs)
 
     def sleep(self, name: str, until: Duration | datetime) -> None:
         """Wait without a slot: `ctx.sleep("cool off", "14d")`. The attempt ends, and a later one goes on from here.
@@ -288,11 +301,11 @@ class Context:
             name: As for `step`.
             until: A datetime with a time zone, or a duration of 0 to 10 years: seconds, a timedelta or a string.
         """
-        self._steps.wait(name, Sleep(until))
+        self._steps.take(name, Sleep(until))
 
-    async def asleep(self, name: str, until: Duration | datetime) -> None:
+    def asleep(self, name: str, until: Duration | datetime) -> _Async[None]:
         """`sleep` for async code, with the same arguments."""
-        await self._steps.await_(name, Sleep(until))
+        return self._steps.atake(name, Sleep(until))
 
     def wait_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> T:
         """Wait without a slot for a signal from `job.signal`. Signals that came earlier count, the oldest first.
@@ -309,11 +322,11 @@ class Context:
         Raises:
             SignalTimeout: No signal came in time.
         """
-        return self._steps.wait(name, SignalWait(signal, timeout))
+        return self._steps.take(name, SignalWait(signal, timeout))
 
-    async def await_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> T:
+    def await_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> _Async[T]:
         """`wait_signal` for async code, with the same arguments, result and errors."""
-        return await self._steps.await_(name, SignalWait(signal, timeout))
+        return self._steps.atake(name, SignalWait(signal, timeout))
 
     @overload
     def child(self, name: str, call: _AsyncChild[T]) -> T: ...
@@ -332,15 +345,15 @@ class Context:
         Raises:
             StepFailed: The child is dead, cancelled or purged. `__cause__` is its `JobFailed`.
         """
-        return self._steps.wait(name, ChildrenWait([call], return_exceptions=False))[0]
+        return self._steps.take(name, ChildrenWait([call], return_exceptions=False, is_single=True))
 
     @overload
-    async def achild(self, name: str, call: _AsyncChild[T]) -> T: ...
+    def achild(self, name: str, call: _AsyncChild[T]) -> _Async[T]: ...
     @overload
-    async def achild(self, name: str, call: _SyncChild[T]) -> T: ...
-    async def achild(self, name: str, call: Any) -> Any:
+    def achild(self, name: str, call: _SyncChild[T]) -> _Async[T]: ...
+    def achild(self, name: str, call: Any) -> _Async[Any]:
         """`child` for async code, with the same arguments, result and errors."""
-        return (await self._steps.await_(name, ChildrenWait([call], return_exceptions=False)))[0]
+        return self._steps.atake(name, ChildrenWait([call], return_exceptions=False, is_single=True))
 
     @overload
     def children(self, name: str, calls: Iterable[_AsyncChild[T]]) -> list[T]: ...
@@ -369,23 +382,23 @@ class Context:
         Raises:
             StepFailed: A child is dead, cancelled or purged. `__cause__` is the `JobFailed` of the first.
         """
-        return self._steps.wait(name, ChildrenWait(calls, return_exceptions=return_exceptions))
+        return self._steps.take(name, ChildrenWait(calls, return_exceptions=return_exceptions))
 
     @overload
-    async def achildren(self, name: str, calls: Iterable[_AsyncChild[T]]) -> list[T]: ...
+    def achildren(self, name: str, calls: Iterable[_AsyncChild[T]]) -> _Async[list[T]]: ...
     @overload
-    async def achildren(self, name: str, calls: Iterable[_SyncChild[T]]) -> list[T]: ...
+    def achildren(self, name: str, calls: Iterable[_SyncChild[T]]) -> _Async[list[T]]: ...
     @overload
-    async def achildren(
+    def achildren(
         self, name: str, calls: Iterable[_AsyncChild[T]], *, return_exceptions: bool
-    ) -> list[T | JobFailed]: ...
+    ) -> _Async[list[T | JobFailed]]: ...
     @overload
-    async def achildren(
+    def achildren(
         self, name: str, calls: Iterable[_SyncChild[T]], *, return_exceptions: bool
-    ) -> list[T | JobFailed]: ...
-    async def achildren(self, name: str, calls: Iterable[Any], *, return_exceptions: bool = False) -> list[Any]:
+    ) -> _Async[list[T | JobFailed]]: ...
+    def achildren(self, name: str, calls: Iterable[Any], *, return_exceptions: bool = False) -> _Async[list[Any]]:
         """`children` for async code, with the same arguments, result and errors."""
-        return await self._steps.await_(name, ChildrenWait(calls, return_exceptions=return_exceptions))
+        return self._steps.atake(name, ChildrenWait(calls, return_exceptions=return_exceptions))
 
     def publish(self, name: str, published: Published[T], value: T) -> None:
         """Replace a value that others read with `job.published`: `ctx.publish("paid", status, "paid")`.
@@ -399,15 +412,64 @@ class Context:
         """
         self._steps.publish(name, published, value)
 
-    async def apublish(self, name: str, published: Published[T], value: T) -> None:
+    def apublish(self, name: str, published: Published[T], value: T) -> _Async[None]:
         """`publish` for async code, with the same arguments."""
-        await self._steps.apublish(name, published, value)
+        return self._steps.apublish(name, published, value)
+
+    def add_compensation(self, name: str, call: ChildCall[Any]) -> None:
+        """Save a call that undoes the next step: `ctx.add_compensation("refund", refund.prepare(order))`.
+
+        If the job is cancelled, raises `Dead`, doesn't catch a `StepFailed`, or its last attempt times out or crashes,
+        its compensations run as children, newest first. A success drops them. The step may not have begun by then, so
+        the call must work when there is nothing to undo. This is the saga pattern (Garcia-Molina and Salem, 1987).
+
+        Args:
+            name: The compensation's name, 1..255 bytes. It must be unique among the job's compensations. They outlast
+                `continue_as_new`, and a later run may add the same name and call again, which changes nothing.
+            call: A call from `job.prepare(…)`, in this job's database and schema, without `batch`, `debounce` or
+                `expires`. Otherwise the job is dead with a `StepError`.
+        """
+        self._steps.take(name, AddCompensation(call))
+
+    def aadd_compensation(self, name: str, call: ChildCall[Any]) -> _Async[None]:
+        """`add_compensation` for async code, with the same arguments."""
+        return self._steps.atake(name, AddCompensation(call))
+
+    def drop_compensation(self, name: str) -> None:
+        """Drop a compensation at a point of no return, so that it never runs. This is a step.
+
+        Args:
+            name: The name under which it was added. If there is none, the job is dead with a `StepError`.
+        """
+        self._steps.take(name, DropCompensation())
+
+    def adrop_compensation(self, name: str) -> _Async[None]:
+        """`drop_compensation` for async code, with the same argument."""
+        return self._steps.atake(name, DropCompensation())
+
+    def patched(self, name: str) -> bool:
+        """Return whether this job takes the new branch of changed code: `if ctx.patched("fraud check"): …`.
+
+        The method has the name and the purpose of Temporal's.
+
+        Args:
+            name: The name of the change, 1..255 bytes. Several places can ask for the same one.
+
+        Returns:
+            False if the job has passed this place with the old code: it isn't yet back at its last wait, or at its
+            newest saved step. Otherwise True. The answer is saved, and stays until the run ends.
+        """
+        return self._steps.take(name, Patched())
+
+    def apatched(self, name: str) -> _Async[bool]:
+        """`patched` for async code, with the same argument and result."""
+        return self._steps.atake(name, Patched())
 
     def continue_as_new(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Leave the handler, and start the job over with new arguments and no steps. Async code doesn't await this.
 
-        The job keeps its id, key, options, unread signals and published values, and `run_number` goes up. If the
-        arguments don't fit, the job is dead with a `StepError`, and keeps its steps.
+        The job keeps its id, key, compensations, unread signals and published values, and `run_number` goes up. If
+        the arguments don't fit, the job is dead with a `StepError`, and keeps its steps.
 
         Args:
             *args: The next run's positional arguments, as for `enqueue`.

@@ -541,7 +541,6 @@ class Job(ConfiguredJob[P, H]):
         self.soft_timeout: timedelta | None = policy.soft_timeout
         self.retry_on = policy.retry_on
         self.count_interruptions: bool = policy.count_interruptions
-        self.cleanup: bool = policy.cleanup
         self.drop_arguments: bool = policy.drop_arguments
         self.backoff: Backoff | None = policy.backoff
         self.lease: timedelta | None = policy.lease

@@ -53,11 +53,6 @@ class DeclareOptions(TypedDict, total=False):
     """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
     count_interruptions: bool
     """Count an attempt that a shutdown or an outage interrupts. With `max_attempts=1`, a job never starts twice."""
-    cleanup: bool
-    """Run a job with steps once more after a cancel, or a last attempt that timed out or crashed.
-
-    Its unfinished step then raises `StepAborted`, so that the handler can compensate with further steps.
-    """
     drop_arguments: bool
     """Erase the stored arguments when the job succeeds, for example a token. Such a job can't be rerun."""
     aliases: Sequence[str]
@@ -137,7 +132,6 @@ class Policy:
     soft_timeout: timedelta | None
     retry_on: tuple[type[BaseException], ...] | None
     count_interruptions: bool
-    cleanup: bool
     drop_arguments: bool
     aliases: tuple[str, ...]
     accepts: tuple[Earlier, ...]
@@ -168,7 +162,6 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
         soft_timeout=given.read("soft_timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX),
         retry_on=given.read("retry_on", _exception_classes, None),
         count_interruptions=given.flag("count_interruptions"),
-        cleanup=given.flag("cleanup"),
         drop_arguments=given.flag("drop_arguments"),
         aliases=_aliases(options.get("aliases", ()), job=job, name=name),
         accepts=_accepts(options.get("accepts", ()), job=job),

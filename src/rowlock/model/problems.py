@@ -41,6 +41,8 @@ class ProblemKind(StrEnum):
     """Batches stay open because of a blocked job, or because no worker ends them."""
     STUCK_WAIT = "stuck_wait"
     """Jobs wait for children, or a Celery chord for its members, and that wait can't end by itself."""
+    OUTSTANDING_COMPENSATION = "outstanding_compensation"
+    """Dead or blocked jobs have compensations that don't run until a person acts."""
     FAILURE_RATE = "failure_rate"
     """A large share of the recent attempts failed."""
     RETRYING = "retrying"

@@ -12,7 +12,6 @@ import msgspec
 from rowlock.errors import HandlerKilled, OutcomeError, ResultError, StepError, StepFailed
 from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
-from rowlock.model.cleanup import REASONS, Cleanup, starts
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import (
     class_path,
@@ -191,23 +190,20 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     """The name and key of the job that repeats this one's work. It gets the error, too."""
     waits_for: str | None = None
     """What a step waits for, for the log."""
-    cleanup: str | None = None
-    """The job's `Cleanup`. Here `ARMED` means that the job asks for one. Only its row says if it has begun a step."""
+    step_failed: bool = False
+    """Whether the handler has ended with a step's final failure."""
+    yields_to_cancel: bool = False
+    """Whether a cancel request counts despite a success, if the job may not end."""
+    abandoned: bool = False
+    """Whether the handler is still running."""
 
     @property
-    def next_cleanup(self) -> Cleanup | None:
-        """The clean-up that starts instead of the job's end, if any."""
-        if self.cleanup is None or self.state not in {State.CANCELLED, State.DEAD}:
-            return None
-        if self.state is State.CANCELLED:
-            reason = Cleanup.CANCELLED
-        elif self.category is ErrorCategory.TIMED_OUT:
-            reason = Cleanup.TIMED_OUT
-        elif self.error_class in {class_path(HandlerKilled), class_path(SystemExit)}:
-            reason = Cleanup.CRASHED
-        else:
-            return None
-        return reason if starts(reason, self.cleanup) else None
+    def gives_up(self) -> bool:
+        """Whether the job's work is given up for good. After any other death, a person decides that."""
+        if self.state is not State.DEAD:
+            return self.state is State.CANCELLED
+        has_crashed = self.error_class in {class_path(HandlerKilled), class_path(SystemExit)}
+        return self.step_failed or has_crashed or self.category in {ErrorCategory.REJECTED, ErrorCategory.TIMED_OUT}
 
     @property
     def size(self) -> int:
@@ -282,22 +278,6 @@ def decide(
             )
         case Interrupted(started):
             return Settlement(id, token, State.PENDING, "interrupted", refund=True, handed_back=started)
-
-
-def with_cleanup(settlement: Settlement, cleanup: str) -> Settlement:
-    """Return the settlement of a job that asks for a clean-up, or has had an attempt of it."""
-    s = settlement
-    if cleanup in REASONS and s.state is State.SUCCEEDED:
-        if cleanup == Cleanup.CANCELLED:
-            s = Settlement(s.id, s.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
-        else:
-            category = ErrorCategory.TIMED_OUT if cleanup == Cleanup.TIMED_OUT else ErrorCategory.ATTEMPTS_EXHAUSTED
-            summary = "The last attempt timed out or crashed, and the job has cleaned up."
-            s = Settlement(s.id, s.token, State.DEAD, "dead", category=category, summary=summary)
-        cleanup = Cleanup.DONE
-    elif cleanup in REASONS and s.outcome == "snooze" and s.delay_ms:  # a clean-up is bounded by its attempts
-        s = msgspec.structs.replace(s, outcome="retry", refund=False)
-    return msgspec.structs.replace(s, cleanup=cleanup)
 
 
 _FINAL = frozenset(map(class_path, (ResultError, StepError, StepFailed, Dead)))

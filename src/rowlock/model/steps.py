@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import datetime
+from enum import StrEnum
 from typing import Any, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -24,6 +25,19 @@ RUN_HEADER = "rowlock-run"
 
 declared_signals: WeakSet[Signal[Any]] = WeakSet()
 """The signals of this process. The command line checks a value against those with its name."""
+
+
+class Compensation(StrEnum):
+    """How far a job is with its compensations. A job without any, and one that has succeeded, has None instead."""
+
+    OUTSTANDING = "outstanding"
+    """It has added some, and they haven't begun."""
+    RUNNING = "running"
+    """They have begun, so its handler doesn't run again. If the job is dead, one of them has failed."""
+    DONE = "done"
+    """All have succeeded, or the job's parent has compensated. Only a restart runs the job again."""
+    DROPPED = "dropped"
+    """An operator has dropped the rest with `force`. Only a restart runs the job again."""
 
 
 class Signal(Generic[T]):
@@ -75,6 +89,8 @@ def run_number(headers: Mapping[str, str]) -> int:
 
 def waits_for(kind: str, step: str, signal: str | None) -> str:
     """Return what a waiting step of this kind waits for, such as "signal 'approval'"."""
+    if kind == "compensation":
+        return f"compensation {step!r}"
     if kind == "children":
         return f"the children of step {step!r}"
     return f"signal {signal!r}" if signal else f"the end of {kind} {step!r}"
@@ -101,7 +117,7 @@ class StepMethods(Protocol):
         """See `Context.step`."""
         ...
 
-    def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Awaitable[Any]:
+    def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Coroutine[Any, Any, Any]:
         """See `Context.astep`."""
         ...
 
@@ -109,23 +125,23 @@ class StepMethods(Protocol):
         """See `Context.transaction`."""
         ...
 
-    def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Awaitable[Any]:
+    def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Coroutine[Any, Any, Any]:
         """See `Context.atransaction`."""
         ...
 
-    def wait(self, name: str, wait: Wait) -> Any:
-        """Return the result of a wait that is over, or end the attempt."""
+    def take(self, name: str, request: Request) -> Any:
+        """Take a step that calls no function, and return its result. A wait that isn't over ends the attempt."""
         ...
 
-    def await_(self, name: str, wait: Wait) -> Awaitable[Any]:
-        """`wait` for async code."""
+    def atake(self, name: str, request: Request) -> Coroutine[Any, Any, Any]:
+        """`take` for async code."""
         ...
 
     def publish(self, name: str, published: Published[Any], value: Any) -> None:
         """See `Context.publish`."""
         ...
 
-    def apublish(self, name: str, published: Published[Any], value: Any) -> Awaitable[None]:
+    def apublish(self, name: str, published: Published[Any], value: Any) -> Coroutine[Any, Any, None]:
         """See `Context.apublish`."""
         ...
 
@@ -152,9 +168,27 @@ class ChildrenWait(NamedTuple):
 
     calls: Iterable[Any]
     return_exceptions: bool
+    is_single: bool = False
+    """Whether the result is the only child's own, as for `ctx.child`."""
+
+
+class AddCompensation(NamedTuple):
+    """The argument of `ctx.add_compensation`."""
+
+    call: Any
+
+
+class DropCompensation(NamedTuple):
+    """A call of `ctx.drop_compensation`."""
+
+
+class Patched(NamedTuple):
+    """A call of `ctx.patched`."""
 
 
 Wait = Sleep | SignalWait | ChildrenWait
+Marker = AddCompensation | DropCompensation | Patched
+Request = Wait | Marker
 
 
 class AttemptSteps(StepMethods, Protocol):

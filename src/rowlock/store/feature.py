@@ -92,6 +92,13 @@ class StoreFeature:
     def after_replay(self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool) -> None:
         """Update rows in the transaction that replays these jobs. With `restart`, delete what they have done so far."""
 
+    def needs(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> Mapping[int, str]:
+        """Return those of the jobs that only `force` may cancel or purge, each with a clause that says why."""
+        return {}
+
+    def give_up(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        """Stop needing these locked jobs, in the transaction that cancels or purges them with `force`."""
+
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
         """Update rows that refer to these jobs, in the transaction in which an operator has made them due."""
 
@@ -118,6 +125,11 @@ class StoreFeature:
     def explain_wait(self, conn: Connection, job_id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:
         """Return a clause and facts that say why a pending job isn't due, if this feature lets it wait."""
         return None
+
+
+def needed(conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> dict[int, str]:
+    """Return what all features say in `needs`."""
+    return {id: why for feature in db.features for id, why in feature.needs(conn, db, job_ids).items()}
 
 
 def feature_named(db: SqlContext, name: str) -> StoreFeature:

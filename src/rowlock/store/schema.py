@@ -51,7 +51,7 @@ job = Table(
     Column("hold", String(16)),
     Column("suspicion", Integer, nullable=False, server_default=text("0")),
     Column("checkpoint_at", Instant),
-    Column("cleanup", String(16)),
+    Column("compensation", String(16)),
     Column("nonce", String(32)),
     info={
         "checks": {
@@ -467,6 +467,14 @@ INDEXES = (
         "letters",
         "state, id, queue, job, error_category, error_class, finished_at",
         where="state IN ('dead', 'blocked', 'cancelled')",
+    ),
+    # For the jobs that may not end.
+    Index(
+        job.name,
+        "owing",
+        "compensation, state, id",
+        where="compensation IN ('outstanding', 'running')",
+        mysql="compensation",  # without the state, the entry of an ordinary job never changes
     ),
     Index(attempt.name, "job_id", "job_id, id"),
     Index(attempt.name, "run_ended_at", "run_ended_at", where="run_ended_at IS NOT NULL", mysql="run_ended_at"),

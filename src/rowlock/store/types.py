@@ -197,8 +197,6 @@ class Claimed(NamedTuple):
     """Whether the job has a lock or a limit. If so, its settlement can unblock other jobs."""
     leased_at: float = float("-inf")
     """A time of `lease_clock` after the claim's waits for locks, and before the lease began."""
-    cleanup: str | None = None
-    """The job's `Cleanup` at the claim."""
 
     @property
     def is_row(self) -> bool:
@@ -402,8 +400,8 @@ class SettleResult(StrEnum):
     SETTLED = "settled"
     CANCELLED = "cancelled"
     """Settled as cancelled, because the job had a cancel request and the attempt didn't complete it."""
-    CLEANUP = "cleanup"
-    """The job hasn't ended, because its clean-up comes first."""
+    DEFERRED = "deferred"
+    """The job is pending instead, because it may not end yet."""
     LOST = "lost"
     """Nothing was changed, because the attempt didn't own the record any more."""
     REFUSED = "refused"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from rowlock.errors import KitError
-from rowlock.model.steps import Published, Sleep, Wait
+from rowlock.model.steps import ChildrenWait, Patched, Published, Request, SignalWait
 
 
 class PlainSteps:
@@ -25,17 +25,18 @@ class PlainSteps:
     transaction = step
     atransaction = astep
 
-    def wait(self, name: str, wait: Wait) -> Any:
-        """Skip a sleep. Raises `KitError` for other waits."""
-        if not isinstance(wait, Sleep):
+    def take(self, name: str, request: Request) -> Any:
+        """Skip a sleep or a compensation, and take the new branch of a patch. Raises `KitError` for other waits."""
+        if isinstance(request, SignalWait | ChildrenWait):
             raise KitError(
                 f"Step {name!r} waits for a signal or for children, which needs a database. Enqueue the job in a "
                 "TestApp, and call drain()."
             )
+        return True if isinstance(request, Patched) else None
 
-    async def await_(self, name: str, wait: Wait) -> Any:
-        """`wait` for async code."""
-        return self.wait(name, wait)
+    async def atake(self, name: str, request: Request) -> Any:
+        """`take` for async code."""
+        return self.take(name, request)
 
     def publish(self, name: str, published: Published[Any], value: Any) -> None:
         """Do nothing, because nobody can read the value."""

@@ -89,6 +89,10 @@ class Feature(StoreFeature):
         """Return the reasons why no worker may start on this database. It must only read."""
         return ()
 
+    def check_deploy(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
+        """Return a message for each kind of stored call that this application can't run. It must only read."""
+        return ()
+
     def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
         """Return this feature's findings for `app.status()`. It must only read, and take a few milliseconds."""
         return ()

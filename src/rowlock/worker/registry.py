@@ -12,7 +12,6 @@ import msgspec
 
 from rowlock.errors import HandlerKilled, StartRefused
 from rowlock.model.backoff import Backoff
-from rowlock.model.cleanup import Cleanup
 from rowlock.model.durations import whole_ms
 from rowlock.model.job import Job
 from rowlock.model.job_options import MAX_ATTEMPTS
@@ -26,10 +25,8 @@ from rowlock.model.settlement import (
     Raised,
     Settlement,
     State,
-    TimedOut,
     decide,
     is_retried,
-    with_cleanup,
 )
 from rowlock.model.steps import AttemptSteps
 from rowlock.store.admin.runnable import Known
@@ -201,9 +198,6 @@ class JobRegistry:
         """Return the settlement for an attempt that ended with `end`."""
         if isinstance(end, Interrupted) and end.started and self.names[record.job].count_interruptions:
             end = Raised(HandlerKilled("a shutdown or an outage interrupted the handler"))
-        cleanup = self._cleanup_of(end, record)
-        if cleanup and end == Cancelled(started=False):
-            end = Interrupted()  # the claim can have seen the request that began the clean-up, so let the store check
         own = isinstance(end, Blocked | Interrupted | Cancelled)  # the job may have no handler here
         backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
@@ -219,17 +213,9 @@ class JobRegistry:
             keep_texts=self._keep_texts,
             keep_frames=not self._settings.job.strict,
         )
-        if cleanup:
-            settlement = with_cleanup(settlement, cleanup)
         if settlement.state is State.SUCCEEDED and self.names[record.job].drop_arguments:
             return msgspec.structs.replace(settlement, drops_arguments=True)
         return settlement
-
-    def _cleanup_of(self, end: End, record: Claimed) -> str | None:
-        if isinstance(end, TimedOut) and end.abandoned:  # a clean-up would run beside the handler
-            return None
-        job = self.names.get(record.job)
-        return record.cleanup or (Cleanup.ARMED if job is not None and job.cleanup else None)
 
     @property
     def shortest_lease_s(self) -> float:

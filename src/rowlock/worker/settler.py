@@ -246,6 +246,7 @@ class Settler(Service):
             and attempt.owner in self._claiming
             and settlement.state is State.SUCCEEDED
             and settlement.attachment is None
+            and not settlement.yields_to_cancel
             and settlement.category is None
             and not settlement.drops_arguments
             and not (attempt.in_doubt or attempt.record.limited or settlement.id in self._deferred)

@@ -27,6 +27,7 @@ from rowlock.store.admin.records import MAX_ID
 from rowlock.store.db import SqlContext, now_in_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
+from rowlock.store.jobs.endings import is_halted
 from rowlock.store.row_format import RowFormat
 from rowlock.store.types import one_of, uncached
 
@@ -156,15 +157,18 @@ def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]
 
 # --- ending a batch -----------------------------------------------------------------------------------------------
 
+_IS_HELD_UP = f"(b.parent IS NOT NULL AND {is_halted('j')})"
+_IS_READY = f"(j.id IS NULL OR (j.state {one_of(ENDED)} AND NOT {_IS_HELD_UP}))"
+
 _READY = f"""
 SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
- WHERE b.ended_at IS NULL AND b.id > :after AND b.id <= :last AND (j.id IS NULL OR j.state {one_of(ENDED)})
+ WHERE b.ended_at IS NULL AND b.id > :after AND b.id <= :last AND {_IS_READY}
  ORDER BY b.id LIMIT {PAGE}"""
 
 _READY_OF = f"""
 SELECT b.id FROM (SELECT DISTINCT batch FROM rowlock_batch_job WHERE job_id {{ids}}) m
   JOIN rowlock_batch b ON b.id = m.batch LEFT JOIN rowlock_job j ON j.id = b.waits_for
- WHERE b.ended_at IS NULL AND (j.id IS NULL OR j.state {one_of(ENDED)}) ORDER BY b.id"""
+ WHERE b.ended_at IS NULL AND {_IS_READY} ORDER BY b.id"""
 
 _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, max(m.job_id) AS newest
@@ -248,10 +252,11 @@ def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> 
         return None
     [(_, enqueue)] = found
     # Wait for the newest unfinished job, which is likely to end last.
+    halted = f" OR {is_halted('j')}" if isinstance(enqueue, Parent) else ""
     waits_for = conn.execute(
         text(
             "SELECT m.job_id FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id"
-            f" WHERE m.batch = :id AND {db.dialect.is_still(*NOT_ENDED)} ORDER BY m.job_id DESC LIMIT 1"
+            f" WHERE m.batch = :id AND ({db.dialect.is_still(*NOT_ENDED)}{halted}) ORDER BY m.job_id DESC LIMIT 1"
         ),
         {"id": id},
     ).scalar()

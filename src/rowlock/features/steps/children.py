@@ -10,15 +10,17 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import StepError
+from rowlock.databases import of_call
+from rowlock.errors import ArgumentError, StepError
 from rowlock.features.steps import sql
+from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.rows import Checkpoint, Child, Children
 from rowlock.model.batched import batched
 from rowlock.model.batches import Batch
-from rowlock.model.cleanup import Cleanup
+from rowlock.model.calls import shared_connection
 from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
-from rowlock.model.job import Job
+from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.bulk import BATCH
@@ -28,6 +30,7 @@ from rowlock.store.database import Database
 from rowlock.store.db import now_in_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested
+from rowlock.store.jobs.endings import IS_CLOSED
 from rowlock.store.jobs.enqueue import write_in_transaction
 from rowlock.store.types import Claimed, as_str, uncached
 
@@ -55,13 +58,25 @@ class StillCancelling(Exception):  # noqa: N818 - a state, not a bug
     """The children can't be replayed yet, because the cancel of one is still under way."""
 
 
+def check(app: StepsApp, db: Database, calls: Sequence[Call]) -> None:
+    """Raise a `RowlockError` if these calls can't be children of a job in `db`."""
+    connection, detached = shared_connection(calls, app.declared_jobs, None, False, who="children")
+    if connection is not None or detached:
+        raise ArgumentError("Children are enqueued with their step. Remove connection= and detached= from them.")
+    for call in calls:
+        if call.request.batch is not None or call.request.debounce_ms:
+            raise ArgumentError(f"Child {call.job.name!r} can't have a batch or a debounce. Remove that option.")
+    for call in {(call.job, call.options.get("schema")): call for call in calls}.values():
+        if of_call(app.databases, call).name != db.name:
+            raise ArgumentError(
+                f"Child {call.job.name!r} is in another database or schema than its parent. Use {db.name!r}."
+            )
+
+
 def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, calls: Calls) -> Started:
     """Write a batch, its jobs and the parent's checkpoint together. Raises `LeaseLost` or `StepError`."""
     with db.transaction(conn):
-        row = {"job": parent.job, "request": "", "parent": parent.id, "created_at": now_in_sql(db)}
-        key = conn.execute(schema.batch.insert().values(row)).inserted_primary_key
-        assert key is not None
-        batch = Batch(int(key[0]), db.name)
+        batch = new_batch(conn, db, parent.id, parent.job)
         requests = _in_batch(calls, batch)
         results = write_in_transaction(conn, db, requests)
         numbers = {job: number for number, job in enumerate(requests)}
@@ -75,6 +90,14 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
         step = step._replace(value=Children([job.name for job in numbers], children, {}).encode(), batch=batch.id)
         sql.save(conn, db, parent, step)  # last, because its lock delays the renewal of the lease
     return Started(step, requests, results)
+
+
+def new_batch(conn: Connection, db: Database, parent: int, job: str) -> Batch:
+    """Insert a batch for the children of the job with this id and name."""
+    row = {"job": job, "request": "", "parent": parent, "created_at": now_in_sql(db)}
+    key = conn.execute(schema.batch.insert().values(row)).inserted_primary_key
+    assert key is not None
+    return Batch(int(key[0]), db.name)
 
 
 def _in_batch(calls: Calls, batch: Batch) -> dict[Job[Any, Any], list[EnqueueRequest]]:
@@ -113,13 +136,19 @@ def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint
     """
     assert step.batch is not None
     with db.transaction(conn):
-        conn.execute(schema.batch.update().where(schema.batch.c.id == step.batch).values(ended_at=None, waits_for=None))
+        reopen(conn, step.batch)
         if replay is not None:
-            _replay_failed(conn, db, step.batch, replay)
+            replay_failed(conn, db, step.batch, replay)
         sql.save(conn, db, parent, step)
 
 
-def _replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) -> None:
+def reopen(conn: Connection, batch: int) -> None:
+    """Let a batch wait for its jobs again."""
+    conn.execute(schema.batch.update().where(schema.batch.c.id == batch).values(ended_at=None, waits_for=None))
+
+
+def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) -> None:
+    """Replay the dead and cancelled jobs of a batch, except those that have compensated. Raises `StillCancelling`."""
     member, dialect = schema.batch_job.c, db.dialect
     ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
@@ -127,10 +156,8 @@ def _replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) -
         asked = sorted(cancel_requested(conn, db, part))
         if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.RUNNING))):
             raise StillCancelling
-        active = dialect.select_jobs("id", part, State.PENDING, State.RUNNING)
-        if fetch(conn, uncached(f"{active} AND cleanup = '{Cleanup.CANCELLED}'")):
-            raise StillCancelling
         failed = dialect.select_jobs(f"id, job, {dialect.quoted('key')}", part, State.DEAD, State.CANCELLED)
+        failed += f" AND NOT {IS_CLOSED}"
         wanted = {row.id for row in fetch(conn, uncached(failed))}
         rows = fetch(conn, uncached(f"{failed} {dialect.skip_locked()}"))
         if wanted - {row.id for row in rows}:  # locked, for example while its own children are cancelled

@@ -1,25 +1,28 @@
-"""Continue as new: the next run's arguments travel with the settlement, whose transaction starts that run.
+"""Start a job's next run, for `ctx.continue_as_new` or an operator's restart.
 
+To continue as new, the next run's arguments travel with the settlement, whose transaction starts that run.
 So a crash or a cancel leaves either the old run with all its steps, or the new run.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import sql
-from rowlock.features.steps.rows import PUBLISHED
+from rowlock.features.steps.rows import PUBLISHED, StepStatus
 from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
 from rowlock.model.job import Job
 from rowlock.model.steps import RUN_HEADER, run_number
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
+from rowlock.store.db import SqlContext, database_now
+from rowlock.store.dialects.base import fetch
 from rowlock.store.types import Claimed, uncached
 
 
@@ -27,7 +30,7 @@ class NextRun(NamedTuple):
     """The run that a job continues with."""
 
     number: int
-    columns: dict[str, str | None]
+    columns: dict[str, str | int | None]
     """The new values in the job's row."""
 
 
@@ -39,12 +42,14 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
         raise StepError(f"The job can't continue as new with these arguments: {error}") from None
     if call.placeholder is not None:
         raise StepError(f"The job can't continue as new, because {job._parameters.late!r} is missing. Pass it, too.")
-    request, headers = call.request, headers_of(record.headers)
-    number = run_number(headers) + 1
-    columns: dict[str, str | None] = {
+    request = call.request
+    number, headers = _following(record.headers)
+    columns: dict[str, str | int | None] = {
         "payload": request.payload,
         "fingerprint": request.fingerprint,
-        "headers": json.dumps({**headers, RUN_HEADER: str(number)}, ensure_ascii=False, separators=(",", ":")),
+        "headers": headers,
+        "max_attempts": job.max_attempts,
+        "timeout_ms": max(record.timeout_ms, job._timeout_ms),  # the enqueue may have asked for a longer one
     }
     if job.lock or job.limit:  # follow the arguments, but otherwise keep a lock that the enqueue has named
         lock, limit = job._limits_of(job._parameters.encode(job._decode(record.fingerprint, record.payload)))
@@ -53,10 +58,22 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
     return NextRun(number, columns)
 
 
+def _following(stored: object) -> tuple[int, str]:
+    """Return the number and the headers of the run that follows the one with these headers."""
+    headers = headers_of(stored)
+    number = run_number(headers) + 1
+    return number, json.dumps(
+        {**headers, RUN_HEADER: str(number)}, separators=(",", ":")
+    )  # ASCII, for a caller's session
+
+
 _RESET = (
     "attempt = 0, handed_back = 0, expires_at = NULL, error_category = NULL, error_class = NULL, error_summary = NULL"
 )
-_DELETE_STEPS = text(f"DELETE FROM rowlock_step WHERE job_id = :id AND kind <> '{PUBLISHED}'")
+_s = schema.step.c
+_DELETE_STEPS = text(
+    f"DELETE FROM rowlock_step WHERE job_id = :id AND kind <> '{PUBLISHED}' AND status <> '{StepStatus.OUTSTANDING}'"
+)
 # Keep the unread signals, and the `dedupe` of those that the ending run has taken.
 _SPENT_SIGNALS = text(f"""
 SELECT s.id FROM rowlock_signal s
@@ -68,6 +85,7 @@ def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
     changes = ", ".join([*(f"{name} = :{name}" for name in run.columns), _RESET])
     conn.execute(uncached(db.dialect.update_jobs(changes, [id])), run.columns)
     conn.execute(_DELETE_STEPS, {"id": id})
+    _carry_compensations(conn, id)
     ended = (
         f"UPDATE rowlock_attempt SET run_ended_at = {db.dialect.now(db)} WHERE job_id = :id AND run_ended_at IS NULL"
     )
@@ -75,3 +93,24 @@ def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
     spent = conn.execute(_SPENT_SIGNALS, {"id": id, "ended": run.number - 1}).scalars().all()
     for part in batched(spent, db.dialect.max_batch):
         db.dialect.delete_by_id(conn, schema.signal.name, part)
+
+
+def _carry_compensations(conn: Connection, id: int) -> None:
+    """Give the outstanding compensations numbers up to 0, in their order."""
+    owed = (_s.job_id == id, _s.status == StepStatus.OUTSTANDING.value)
+    for older, row in enumerate(fetch(conn, select(_s.name, _s.number).where(*owed).order_by(_s.number.desc()))):
+        if row.number != -older:
+            conn.execute(schema.step.update().where(*owed, _s.name == row.name).values(number=-older))
+
+
+def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Delete the steps and signals of these replayed jobs. Those that had any begin their next run now."""
+    these = f"id {db.dialect.in_ids(ids)}"
+    has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these})"
+    begun = f"SELECT id, headers FROM rowlock_job WHERE {these} AND (compensation IS NOT NULL OR {has_steps})"
+    if rows := fetch(conn, uncached(begun)):
+        now = db.dialect.to_db(database_now(conn, db))
+        for row in rows:
+            change = db.dialect.update_jobs("headers = :headers, compensation = NULL, run_at = :now", [row.id])
+            conn.execute(uncached(change), {"headers": _following(row.headers)[1], "now": now})
+    sql.delete_of(conn, db, ids)

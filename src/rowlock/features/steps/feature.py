@@ -10,7 +10,7 @@ from sqlalchemy import ColumnElement, Table, and_, func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.steps import continuation, inspection, sql, waking
+from rowlock.features.steps import continuation, inspection, outstanding, sql, waking
 from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT, START
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
@@ -21,6 +21,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
+from rowlock.worker.registry import KnownVersions
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
@@ -49,10 +50,18 @@ class StepsFeature(Feature):
     @override
     def after_replay(self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool) -> None:
         if restart:
-            sql.restart(conn, db, job_ids)
+            continuation.restart(conn, db, job_ids)
         else:
             sql.forget_failures(conn, job_ids)
             sql.replay_children(conn, db, job_ids)
+
+    @override
+    def needs(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> Mapping[int, str]:
+        return outstanding.needs(conn, db, job_ids)
+
+    @override
+    def give_up(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        outstanding.drop(conn, db, job_ids)
 
     @override
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
@@ -91,11 +100,22 @@ class StepsFeature(Feature):
         return inspection.explain_wait(conn, job_id, now)
 
     @override
+    def check_deploy(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
+        return outstanding.unknown_calls(conn, db, KnownVersions(app, db))
+
+    @override
     def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
-        return [*inspection.stuck_waits(conn, db), *inspection.unread_signals(conn, db)]
+        return [
+            *inspection.stuck_waits(conn, db),
+            *outstanding.problems(conn, db),
+            *inspection.unread_signals(conn, db),
+        ]
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        from rowlock.features.steps.compensator import Compensator
         from rowlock.features.steps.waker import Waker
 
-        return [Waker(context)]
+        compensator = Compensator(context)
+        context.hooks.after_settlement.append(compensator.settled)
+        return [Waker(context), compensator]

@@ -11,18 +11,21 @@ from typing import Any
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps.rows import IS_CHECKPOINT, PUBLISHED, START, StepKind, StepStatus
+from rowlock.features.steps import outstanding
+from rowlock.features.steps.rows import CALLS, OWED, PUBLISHED, START, StepKind, StepStatus
 from rowlock.features.steps.sql import UNREAD
 from rowlock.features.steps.waking import signals, waiting_parents
 from rowlock.model.durations import about, in_utc
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
+from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, no_record
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.endings import IS_DEFERRED, is_halted
 from rowlock.store.types import as_str
 
 MAX_SIGNALS = 100
@@ -37,10 +40,10 @@ class StepInfo:
 
     name: str
     kind: str
-    """One of step, transaction, sleep, signal and children."""
+    """One of step, transaction, sleep, signal, children, compensation, drop (of a compensation) and patch."""
     status: str
-    """One of done, failed, timed_out (no signal came), cancelled (by the handler), aborted (by a clean-up), waiting,
-    again (it has failed, and a replay starts it again) and skipped (the job has gone on without this wait).
+    """One of done, failed, timed_out (no signal came), cancelled, waiting, again (it has failed, and a replay starts it
+    again) and skipped (the job has succeeded without this wait). A compensation can also be outstanding or dropped.
     """
     started_at: datetime
     saved_at: datetime
@@ -93,7 +96,8 @@ SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs
 def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSteps:
     """Return the steps of a job. Raises `NotFound`."""
     job = schema.job.c
-    if not 0 <= id <= MAX_ID or (state := conn.scalar(select(job.state).where(job.id == id))) is None:
+    found = select(job.state, job.compensation).where(job.id == id)
+    if not 0 <= id <= MAX_ID or (own := conn.execute(found).first()) is None:
         raise no_record(db, id)
     columns = [each for each in _s if values or each is not _s.value]
     rows = fetch(conn, select(*columns).where(_s.job_id == id, _s.kind != START).order_by(_s.number, _s.name))
@@ -105,29 +109,33 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
     unread = fetch(conn, sent.where(_signal.job_id == id, text(UNREAD)).order_by(_signal.id).limit(MAX_SIGNALS))
     parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
     return JobSteps(
-        tuple(_info(row, state, counts.get(row.batch, {}), values=values) for row in rows if row.kind != PUBLISHED),
+        tuple(_info(row, own, counts.get(row.batch, {}), values=values) for row in rows if row.kind != PUBLISHED),
         tuple(SignalInfo(row.id, row.name, row.sent_at, row.value if values else None) for row in unread),
         tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
-        _unfinished(conn, id, State(state)),
+        _unfinished(conn, id, State(own.state)),
         {row.name: row.value if values else None for row in rows if row.kind == PUBLISHED},
     )
 
 
 def _unfinished(conn: Connection, id: int, state: State) -> dict[str, datetime]:
     start = schema.step.alias("noted").c
-    is_saved = select(_s.job_id).where(_s.job_id == start.job_id, _s.name == start.name, IS_CHECKPOINT).exists()
+    is_saved = (
+        select(_s.job_id).where(_s.job_id == start.job_id, _s.name == start.name, _s.kind.in_(sorted(CALLS))).exists()
+    )
     starts = select(start.name, start.started_at).where(start.job_id == id, start.kind == START, ~is_saved)
     rows = () if state is State.SUCCEEDED else fetch(conn, starts.order_by(start.started_at, start.name))
     return {row.name: row.started_at for row in rows}
 
 
-def _info(row: Any, job_state: str, children: Mapping[str, int], *, values: bool) -> StepInfo:
-    is_call = row.kind not in {StepKind.SLEEP, StepKind.CHILDREN}
-    has_value = values and is_call and row.status in {StepStatus.DONE, StepStatus.FAILED}
+def _info(row: Any, job: Any, children: Mapping[str, int], *, values: bool) -> StepInfo:
+    has_result = row.kind in {*CALLS, StepKind.SIGNAL, StepKind.PATCH}
+    has_value = values and has_result and row.status in {StepStatus.DONE, StepStatus.FAILED}
     status = row.status
-    # An attempt that takes no further step writes nothing.
-    if status == StepStatus.WAITING and job_state == State.SUCCEEDED:
-        status = StepStatus.SKIPPED.value
+    # A success or a forced cancel writes nothing to the steps.
+    if row.kind == StepKind.COMPENSATION and status in OWED and job.compensation in {None, Compensation.DROPPED}:
+        status = StepStatus.DROPPED.value
+    elif status == StepStatus.WAITING and job.state == State.SUCCEEDED:
+        status = "skipped"
     elif status == StepStatus.FAILED and row.kind == StepKind.SIGNAL:
         status = "timed_out"
     return StepInfo(
@@ -145,7 +153,7 @@ def _info(row: Any, job_state: str, children: Mapping[str, int], *, values: bool
 
 
 def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
-    """Return which steps of a job are unfinished, and how many signals it has ended without."""
+    """Return which steps and compensations of a job are unfinished, and how many signals it has ended without."""
     clauses: list[str] = []
     facts: dict[str, object] = {}
     if names := list(_unfinished(conn, id, state)):
@@ -156,6 +164,9 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     if state not in {State.PENDING, State.RUNNING} and (count := conn.scalar(unread, {"id": id})):
         clauses.append(f"it has {counted(count, 'unread signal')}")
         facts["unread_signals"] = count
+    if owed := outstanding.explain(conn, id, state):
+        clauses.append(owed[0])
+        facts |= owed[1]
     return (", and ".join(clauses), facts) if clauses else None
 
 
@@ -164,6 +175,11 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
     waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch).where(
         _s.job_id == id, _s.status == StepStatus.WAITING.value, _s.until.is_(None) | (_s.until > now)
     )
+    if conn.scalar(text(f"SELECT {IS_DEFERRED} FROM rowlock_job WHERE id = :id"), {"id": id}):
+        found = fetch(conn, waiting.where(_s.kind == StepKind.COMPENSATION.value))
+        if not found:
+            return "it waits until its children have stopped, and a worker starts its next compensation", {}
+        return f"it waits for compensation {found[0].name!r} in batch {found[0].batch}", {"batch": found[0].batch}
     if not (rows := fetch(conn, waiting.order_by(_s.number.desc()).limit(1))):
         return None
     [step] = rows
@@ -209,12 +225,17 @@ SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.
   JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch
   JOIN rowlock_job p ON p.id = b.parent
  WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job ORDER BY p.id"""
+    halted = f"""
+SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for
+  JOIN rowlock_job p ON p.id = b.parent
+ WHERE b.ended_at IS NULL AND p.state = 'pending' AND {is_halted("c")} ORDER BY p.id"""
     # A parent can be stuck only if its batch has ended, or waits for another parent.
     suspects = f"""
 SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
   FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) w
   JOIN rowlock_job p ON p.id = w.job_id LEFT JOIN rowlock_batch b ON b.id = w.batch
- WHERE p.state = 'pending' AND p.attempt = 0 AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
+ WHERE p.state = 'pending' AND p.attempt = 0 AND NOT {IS_DEFERRED}
+   AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
        SELECT 1 FROM rowlock_step c WHERE c.job_id = b.waits_for AND c.status = 'waiting' AND c.kind = 'children'))
  ORDER BY p.id"""
     if not fetch(conn, text(f"SELECT s.job_id FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1")):
@@ -223,6 +244,9 @@ SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
     if found := fetch(conn, text(blocked)):
         advice = "Deploy code that can run the child, then replay it. If you purge it, it counts as failed."
         yield _problem(db, found, "for a blocked child", advice, ("explain", found[0].child))
+    if found := fetch(conn, text(halted)):
+        advice = "Fix the child and replay it. If you cancel or purge it instead, it counts as failed."
+        yield _problem(db, found, "for a dead child", advice, ("explain", found[0].child))
     if found := _in_cycles(parents):
         advice = "A child has the same key as a job that waits for it, so neither can finish. Cancel one of these jobs."
         yield _problem(db, found, "in a cycle", advice, ("show", found[0].id))

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import CorruptPayload, SignalTimeout, StepAborted, StepError, StepFailed
-from rowlock.features.steps import sql, waking
+from rowlock.errors import CorruptPayload, SignalTimeout, StepError, StepFailed
+from rowlock.features.steps import sql
 from rowlock.features.steps.children import Member
-from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, StepFailure, StepKind, StepStatus
-from rowlock.model.cleanup import REASONS
+from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepFailure, StepKind, StepStatus, key_of
 from rowlock.model.error_text import error_class
 from rowlock.model.log_labels import job_label
 from rowlock.model.outcomes import Retry, Snooze
 from rowlock.model.payload.codec import WireType
 from rowlock.model.validation import with_stop
 from rowlock.store.operation import On, Operation, Step
-from rowlock.worker.attempts.running_job import RunningJob
+from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.monitoring.error_log import log
 
 MAX_STEPS = 10_000
 MAX_BYTES = 16 * 2**20
 """The maximum size of a job's saved values. Every attempt reads them all."""
+_USE_PATCHED = "Deploy the old code, or keep it for such jobs with ctx.patched. Then replay the job."
 
 
 class Leave(BaseException):
@@ -48,7 +49,7 @@ class Failure(NamedTuple):
 class Journal:
     """The checkpoints of one attempt. Its operations can run again after a database error."""
 
-    def __init__(self, running: RunningJob, *, wants_cleanup: bool) -> None:
+    def __init__(self, running: RunningJob) -> None:
         self.db, self.record = running.db, running.record
         self._running = running
         self.leaving: BaseException | None = None
@@ -61,15 +62,16 @@ class Journal:
         self.open_batches: set[int] = set()
         self.members: dict[int, dict[int, Member]] = {}
         """The job's children by batch and id. One statement reads those of all its steps."""
-        self._steps: dict[str, Checkpoint] | None = None
-        self._unreached: dict[str, Checkpoint] = {}
-        """The saved waits that are in progress, and that this attempt hasn't come to."""
+        self.taken: set[Key] = set()
+        """The steps that the handler has come to."""
+        self.in_order: set[Key] = set()
+        """Those that it has come to in its own task or thread. Only their order is the same in each attempt."""
+        self._steps: dict[Key, Checkpoint] | None = None
+        self._last_wait: Checkpoint | None = None
+        self._newest: Checkpoint | None = None
+        """The newest saved step, until this attempt does new work."""
         self._bytes = self._begun = 0
         self._in_doubt = False
-        self._must_arm = wants_cleanup and self.record.cleanup is None
-        self.is_cleanup = self.record.cleanup in REASONS
-        self.to_abort: set[str] = set()
-        """The steps that a clean-up has taken in branches without a `StepAborted`. The unfinished ones raise it."""
 
     def leave(self, why: BaseException) -> NoReturn:
         """End the attempt with an outcome or an error. The first one counts, unless a later one reports a misuse."""
@@ -84,12 +86,9 @@ class Journal:
     def peek(self, name: str, kind: StepKind) -> Checkpoint | None:
         """Return the saved step with this name. Call `load` first."""
         assert self._steps is not None
-        saved = self._steps.get(name)
-        self._unreached.pop(name, None)
+        saved = self._steps.get(key_of(name, kind))
         if saved is not None and saved.kind is not kind and not {saved.kind, kind} <= CALLS:
-            raise StepError(
-                f"Step {name!r} was saved as a {saved.kind} step, but is now a {kind} step. Rename the step."
-            )
+            raise StepError(f"Step {name!r} was saved as a {saved.kind} step, but is now a {kind} step. {_USE_PATCHED}")
         if saved is None and len(self._steps) >= MAX_STEPS:
             raise StepError(
                 f"Step {name!r} exceeds the limit of {MAX_STEPS:,} steps for one job. Call ctx.continue_as_new() "
@@ -105,21 +104,25 @@ class Journal:
         caught = list(self.failures) if caught is None else caught
         yield from self.load()
         saved = self.peek(name, kind)
-        if saved is not None and saved.status is StepStatus.ABORTED:
-            raise aborted(name)
         if saved is None or not saved.is_over:
-            if name in self.to_abort:
-                yield from self._abort(saved or self.new(name, kind, StepStatus.ABORTED))
-            if self.is_cleanup and kind in WAITS:
-                raise StepError(
-                    f"Step {name!r} would wait, which isn't allowed during a clean-up. Enqueue another job for that."
-                )
-            yield from self._go_on(caught)
-        if saved is not None and saved.status is StepStatus.SKIPPED:
-            yield from self.save(saved := saved._replace(status=StepStatus.WAITING))
+            yield from self.go_on(name, kind, caught)
         return saved
 
-    def load(self) -> Operation[dict[str, Checkpoint]]:
+    @property
+    def is_behind(self) -> bool:
+        """Whether an earlier attempt has got further than this one is."""
+        return any(step is not None and step.key not in self.taken for step in (self._last_wait, self._newest))
+
+    def check_order(self, name: str, kind: StepKind) -> None:
+        """Raise `StepError` if the handler has come to an unsaved step before it is back at its last wait."""
+        key, wait = key_of(name, kind), self._last_wait
+        if wait is not None and wait.key not in self.taken and key in self.in_order and key not in (self._steps or ()):
+            raise StepError(
+                f"The job came to the new step {name!r} before its last wait, {wait.name!r}, so its code or its "
+                f"branches have changed. {_USE_PATCHED}"
+            )
+
+    def load(self) -> Operation[dict[Key, Checkpoint]]:
         """Return the saved steps. They are read once, and again after `doubt`."""
         if self._steps is None or self._in_doubt:
             db, record, in_doubt = self.db, self.record, self._in_doubt and self._steps is not None
@@ -129,26 +132,32 @@ class Journal:
             if in_doubt and saved.steps != self._steps:  # the write was committed
                 self._checkpointed()
             if self._steps is None:
-                self._unreached = {name: it for name, it in saved.steps.items() if it.status is StepStatus.WAITING}
+                self._note_earlier(sorted(saved.steps.values(), key=attrgetter("number"), reverse=True))
             if self._steps is None or in_doubt:  # otherwise a parallel step has loaded them meanwhile
                 self._steps, self.open_batches, self._in_doubt = saved.steps, saved.open_batches, False
                 self._bytes = sum(len(step.value.encode()) for step in saved.steps.values())
         return self._steps
 
-    def _abort(self, step: Checkpoint) -> Operation[None]:
-        if (batch := step.batch) is not None:
-            yield own(lambda conn: waking.cancel_for_cleanup(conn, self.db, self.record, batch))
-        self.failures.append(Failure(error := aborted(step.name), step._replace(status=StepStatus.ABORTED)))
-        raise error
+    def _note_earlier(self, newest_first: list[Checkpoint]) -> None:
+        self._last_wait = next((step for step in newest_first if step.kind in WAITS), None)
+        self._newest = next((it for it in newest_first if it.kind is not StepKind.PATCH and it.number > 0), None)
+        self._begun = max([0, *(step.number for step in newest_first)])
+        if any(step.status is StepStatus.OUTSTANDING for step in newest_first):
+            self.note_compensation()
 
-    def _go_on(self, caught: list[Failure]) -> Operation[None]:
+    def note_compensation(self) -> None:
+        """Tell the attempt that the job has a compensation, or is about to save one."""
+        self._running.report(Fact.MAY_NOT_END)
+
+    def go_on(self, name: str, kind: StepKind, caught: list[Failure]) -> Operation[None]:
+        """Check that the attempt may do a step's work, and save the failures that the handler has gone past."""
         context = self._running.context
-        if self._must_arm and not context.stopping:  # before the check below, so that a settlement can't miss it
-            yield own(lambda conn: sql.arm(conn, self.db, self.record))
-            self._must_arm = False
         context.raise_if_lost()
         if context.stopping or self.rewind:
             self.leave(self.rewind or Snooze(timedelta(0)))
+        if kind is not StepKind.PATCH:
+            self.check_order(name, kind)
+            self._newest = None
         for failure in caught:
             if failure in self.failures:
                 yield from self.save(failure.if_caught)
@@ -160,11 +169,6 @@ class Journal:
         # Crash suspects run one at a time. Without leaving, long jobs would also resume one at a time.
         if context.stopping or (self.has_checkpoint and self.record.suspect):
             self.leave(Snooze(timedelta(0)))
-        for wait in list(self._unreached.values()):  # a deploy has removed it, or has put this step before it
-            # A cancel reaches only the children of a waiting step. Their end wakes the job, which then skips it.
-            if wait.batch not in self.open_batches:
-                yield from self.save(wait._replace(status=StepStatus.SKIPPED))
-            self._unreached.pop(wait.name, None)
 
     def save(self, step: Checkpoint) -> Operation[None]:
         """Commit a checkpoint. Raises `LeaseLost`."""
@@ -174,14 +178,14 @@ class Journal:
     def saved(self, step: Checkpoint) -> None:
         """Note a committed checkpoint."""
         assert self._steps is not None
-        before, self._steps[step.name] = self._steps.get(step.name), step
+        before, self._steps[step.key] = self._steps.get(step.key), step
         self._bytes += len(step.value.encode()) - (0 if before is None else len(before.value.encode()))
         if step.is_progress:
             self._checkpointed()
 
     def _checkpointed(self) -> None:
         self.has_checkpoint = True
-        self._running.on_checkpoint()
+        self._running.report(Fact.CHECKPOINT)
 
     def check_size(self, name: str, value: str) -> None:
         """Raise `StepError` if the job has no room for this value."""
@@ -193,7 +197,7 @@ class Journal:
 
     def new(self, name: str, kind: StepKind, status: StepStatus) -> Checkpoint:
         """Return a step that begins now."""
-        self._begun = max(self._begun, len(self._steps or ())) + 1
+        self._begun += 1
         return Checkpoint(name, kind, status, "null", self._begun, self.db.clock.host_now())
 
     def fail(
@@ -211,21 +215,10 @@ class Journal:
         self.failures.append(Failure(error := _error_of(failed), failed, if_fatal, cause))
         return error
 
-    def report_cut_off(self) -> None:
-        """Warn of the steps that a clean-up has left unfinished at its end, because they may be compensations."""
-        if names := ", ".join(repr(each.if_caught.name) for each in self.failures):
-            label = job_label(self.record.id, self.record.job, self.db.name)
-            log.warning(
-                "%s ended its clean-up without finishing %s. Check whether you need to undo anything by hand.",
-                label,
-                names,
-            )
-
     def cancel(self, name: str, kind: StepKind) -> None:
         """Note that the handler has cancelled a step."""
-        saved = (self._steps or {}).get(name)
+        saved = (self._steps or {}).get(key_of(name, kind))
         if saved is None and kind in CALLS:
-            self.failures = [each for each in self.failures if each.if_caught.name != name]  # an abort that it missed
             self.failures.append(Failure(None, self.new(name, kind, StepStatus.CANCELLED)))
         elif saved is not None and saved.status is StepStatus.CANCELLED:
             self._running.restart_timeout()  # as its checkpoint did, or the handler's timeouts would add up
@@ -242,19 +235,12 @@ def result_of(step: Checkpoint, codec: WireType[Any]) -> Any:
     """Return the result of a step that has ended. Raises its `StepFailed`, or `StepError` if it doesn't fit."""
     if step.status is StepStatus.FAILED:
         raise _error_of(step)
-    if step.status is StepStatus.ABORTED:
-        raise aborted(step.name)
     try:
         return codec.decode(step.value)
     except CorruptPayload as error:
         raise StepError(
             f"The value of step {step.name!r} {with_stop(error.problem)} Fix the type, and replay the job."
         ) from None
-
-
-def aborted(name: str) -> StepAborted:
-    """Return the error of an aborted step."""
-    return StepAborted(f"Step {name!r} was aborted, because the job was cancelled, timed out or crashed.", name)
 
 
 def _error_of(step: Checkpoint) -> StepFailed:

@@ -9,7 +9,10 @@ from typing import Any, NamedTuple
 import msgspec
 from sqlalchemy import literal_column, select
 
+from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.job_options import InsertPolicy
 from rowlock.store import schema
+from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
 
 CHILDREN_ENDED = ""
@@ -26,6 +29,9 @@ class StepKind(StrEnum):
     SLEEP = "sleep"
     SIGNAL = "signal"
     CHILDREN = "children"
+    COMPENSATION = "compensation"
+    DROP = "drop"
+    PATCH = "patch"
 
 
 class StepStatus(StrEnum):
@@ -35,19 +41,30 @@ class StepStatus(StrEnum):
     FAILED = "failed"
     """The handler has caught its failure and gone on. Each later attempt gets the same `StepFailed`."""
     CANCELLED = "cancelled"
-    """The handler has cancelled the call and gone on. In each later attempt, it only waits to be cancelled again."""
-    ABORTED = "aborted"
-    """It was unfinished when the job began its clean-up. Each later attempt gets the same `StepAborted`."""
+    """The handler has cancelled the call and gone on. In each later attempt, it only waits to be cancelled again.
+
+    A wait has this status if its job has begun to compensate.
+    """
     WAITING = "waiting"
     AGAIN = "again"
     """An attempt has ended with this step's final failure. After a replay, the step starts again."""
-    SKIPPED = "skipped"
-    """The job has gone on without this wait, after a deploy. If it comes to the wait, that goes on as it was."""
+    OUTSTANDING = "outstanding"
+    """The compensation hasn't begun. Then it is waiting while its job runs, and done, or again if that has failed."""
+    DROPPED = "dropped"
+    """The handler or an operator has dropped the compensation."""
 
 
 CALLS = frozenset({StepKind.STEP, StepKind.TRANSACTION})
 """The kinds of steps that call a function."""
 WAITS = frozenset({StepKind.SLEEP, StepKind.SIGNAL, StepKind.CHILDREN})
+OWED = frozenset({StepStatus.OUTSTANDING, StepStatus.WAITING, StepStatus.AGAIN})
+"""The statuses of a compensation that has yet to succeed."""
+Key = tuple[str, StepKind | None]
+
+
+def key_of(name: str, kind: StepKind) -> Key:
+    """Return what identifies a step in its job. Calls and waits share their names, and each other kind has its own."""
+    return name, None if kind in CALLS | WAITS else kind
 
 
 class StepFailure(msgspec.Struct):
@@ -95,6 +112,21 @@ class Children(msgspec.Struct):
         return msgspec.json.decode(text, type=Children)
 
 
+class StoredCall(InsertPolicy):
+    """The value of a compensation. It is self-contained, because the worker that enqueues it may not know the job."""
+
+    request: EnqueueRequest
+
+    def encode(self) -> str:
+        """Return this value as JSON."""
+        return msgspec.json.encode(self).decode()
+
+    @staticmethod
+    def decode(text: str) -> StoredCall:
+        """Return a stored value. Raises `msgspec.MsgspecError`."""
+        return msgspec.json.decode(text, type=StoredCall)
+
+
 class Checkpoint(NamedTuple):
     """A saved step."""
 
@@ -102,9 +134,9 @@ class Checkpoint(NamedTuple):
     kind: StepKind
     status: StepStatus
     value: str
-    """JSON: the result, a `StepFailure`, or `Children`."""
+    """JSON: the result, a `StepFailure`, `Children`, or a `StoredCall`."""
     number: int
-    """The order in which the job's steps began."""
+    """The order in which the job's steps began, from 1. The compensations of earlier runs have numbers up to 0."""
     started_at: datetime
     signal_name: str | None = None
     """The name of the signal that ends the wait."""
@@ -113,26 +145,33 @@ class Checkpoint(NamedTuple):
     batch: int | None = None
 
     @property
+    def key(self) -> Key:
+        """What identifies the step in its job."""
+        return key_of(self.name, self.kind)
+
+    @property
     def is_over(self) -> bool:
         """Whether the step never runs or waits again."""
-        return self.status not in {StepStatus.WAITING, StepStatus.AGAIN, StepStatus.SKIPPED}
+        return self.status not in {StepStatus.WAITING, StepStatus.AGAIN}
 
     @property
     def is_progress(self) -> bool:
         """Whether saving this row restarts the job's attempts and its timeout."""
-        return self.status not in {StepStatus.AGAIN, StepStatus.SKIPPED}
+        return self.status is not StepStatus.AGAIN
 
 
 def _decode(row: Any) -> Checkpoint:
     kind, status = StepKind(row.kind), StepStatus(row.status)
-    if kind in CALLS and status in {StepStatus.WAITING, StepStatus.SKIPPED}:
+    if kind in CALLS and status is StepStatus.WAITING:
         raise ValueError("a call doesn't wait")
-    if kind is StepKind.CHILDREN and status is not StepStatus.ABORTED:
+    if kind is StepKind.COMPENSATION:
+        check_stored(call := StoredCall.decode(row.value), call.request)
+    elif kind is StepKind.CHILDREN:
         if Children.decode(row.value).children and row.batch is None:
             raise ValueError("children need a batch")
     elif status is StepStatus.FAILED or (kind in CALLS and status is StepStatus.AGAIN):
         msgspec.json.decode(row.value, type=StepFailure)
-    elif status in {StepStatus.WAITING, StepStatus.SKIPPED} and row.until is None:
+    elif status is StepStatus.WAITING and row.until is None:
         raise ValueError("a wait needs an end")
     return Checkpoint(
         row.name, kind, status, row.value, row.number, row.started_at, row.signal_name, row.until, row.batch

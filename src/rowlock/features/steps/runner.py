@@ -5,36 +5,31 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from itertools import pairwise
-from math import inf
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
-from sqlalchemy.exc import DBAPIError
-
 from rowlock.errors import (
-    DatabaseUnavailable,
     DeclarationError,
     EncodeError,
-    EnqueueBusy,
     LeaseLost,
     RowlockError,
     SafeError,
-    StepAborted,
     StepError,
     StepFailed,
 )
 from rowlock.features.steps import sql
 from rowlock.features.steps.application import StepsApp
+from rowlock.features.steps.awaiting import Awaits
 from rowlock.features.steps.codecs import published_codec, result_codec
 from rowlock.features.steps.continuation import next_run
-from rowlock.features.steps.journal import Failure, Journal, Leave, aborted, own, result_of
-from rowlock.features.steps.rows import WAITS, Checkpoint, StepKind, StepStatus
+from rowlock.features.steps.journal import Failure, Journal, Leave, own, result_of
+from rowlock.features.steps.markers import Marking
+from rowlock.features.steps.rows import WAITS, Checkpoint, Key, StepKind, StepStatus, key_of
+from rowlock.features.steps.statements import Statements
 from rowlock.features.steps.waits import Waiting
 from rowlock.model.attachments import Attachment
 from rowlock.model.error_text import error_class, safe_summary
@@ -42,24 +37,37 @@ from rowlock.model.job import Job
 from rowlock.model.outcomes import Ack, ContinueAsNew, Dead, Drop, Retry
 from rowlock.model.payload.codec import WireType
 from rowlock.model.settlement import is_outcome, is_retried
-from rowlock.model.steps import NAME_BYTES, ChildrenWait, Published, SignalWait, Sleep, Wait
+from rowlock.model.steps import (
+    NAME_BYTES,
+    AddCompensation,
+    ChildrenWait,
+    DropCompensation,
+    Patched,
+    Published,
+    Request,
+    SignalWait,
+    Sleep,
+    Wait,
+)
 from rowlock.model.validation import check_text, shown, with_stop
-from rowlock.store import operation as operate
-from rowlock.store import sockets
 from rowlock.store.interrupts import cancellable
 from rowlock.store.operation import Operation
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
-from rowlock.worker.attempts.running_job import RunningJob
-from rowlock.worker.attempts.stray_tasks import lineage, task_numbers
-from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S, query_timeouts
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.attempts.running_job import Fact, RunningJob
+from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
 
-T = TypeVar("T")
 E = TypeVar("E", bound=Exception)
-RETRY_S = 0.25
-"""The pause before a statement is sent again in an outage."""
-WHAT = "a step"
-_KINDS = {Sleep: StepKind.SLEEP, SignalWait: StepKind.SIGNAL, ChildrenWait: StepKind.CHILDREN}
+THREAD_POLL_S = 0.25
+"""How often an async step checks whether the steps of other threads have ended."""
+_KINDS: dict[type[Request], StepKind] = {
+    Sleep: StepKind.SLEEP,
+    SignalWait: StepKind.SIGNAL,
+    ChildrenWait: StepKind.CHILDREN,
+    AddCompensation: StepKind.COMPENSATION,
+    DropCompensation: StepKind.DROP,
+    Patched: StepKind.PATCH,
+}
+_ALONE = WAITS | {StepKind.TRANSACTION}
 
 _inside: ContextVar[StepRunner | None] = ContextVar("rowlock_step", default=None)
 
@@ -91,18 +99,17 @@ class StepRunner:
         self._job = job
         self._running = running
         self._db = running.db
-        self._journal = Journal(running, wants_cleanup=job.cleanup)
+        self._journal = Journal(running)
+        self._sql = Statements(running, self._journal)
+        self._awaits = Awaits(self._journal)
         self._lock = threading.Condition()
-        self._names: set[str] = set()
-        self._active: dict[str, StepKind] = {}
+        self._active: dict[Key, StepKind] = {}
         """The steps that are at work."""
-        self._taken: dict[str, _Taken] = {}
+        self._taken: list[_Taken] = []
         self._changed = asyncio.Event()
         self._loading: asyncio.Future[Any] | None = None
         self._has_failed = False
         """Whether a step has raised `StepFailed`. That leaves the other steps of a `gather` running."""
-        self._aborted: dict[float, int] = {}
-        """The tasks that a `StepAborted` has reached or can reach, each with the next task's number at that time."""
         self._has_ended = False
         self._unfinished: dict[str, datetime] = {}
 
@@ -117,11 +124,14 @@ class StepRunner:
                 with self._calling(step):
                     value = _unless_outcome(function(*args, **kwargs))
                 step = self._with_result(step, codec, value)
-                self._run(partial(self._journal.save, step))
+                self._sql.run(partial(self._journal.save, step))
             return result_of(step, codec)
 
-    async def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Coroutine[Any, Any, Any]:
         """See `Context.astep`."""
+        return self._awaits.guard(name, partial(self._astep, name, function, args, kwargs), is_call=True)
+
+    async def _astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         async with self._ataking(name, StepKind.STEP) as caught:
             codec = _codec_of(name, function, is_async=True)
             if (step := await self._abegin(name, StepKind.STEP, caught)) is None:
@@ -129,7 +139,7 @@ class StepRunner:
                 with self._calling(step):
                     value = _unless_outcome(await _awaited(function(*args, **kwargs)))
                 step = self._with_result(step, codec, value)
-                await self._arun(partial(self._journal.save, step))
+                await self._sql.arun(partial(self._journal.save, step))
             return result_of(step, codec)
 
     def transaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -140,20 +150,23 @@ class StepRunner:
                 step = self._journal.new(name, StepKind.TRANSACTION, StepStatus.DONE)
                 try:
                     with ExitStack() as stack:
-                        transaction = self._retrying(lambda: stack.enter_context(self._running.handlers.open(None)))
+                        transaction = self._sql.retrying(lambda: stack.enter_context(self._running.handlers.open(None)))
                         with self._calling(step, transaction):
                             value = _unless_outcome(function(*args, **kwargs))
                             transaction.finish()
                         step = self._with_result(step, codec, value)
                         self._commit(transaction, step)
                 except _NotCommitted as failed:
-                    if self._run(partial(self._journal.find, name, StepKind.TRANSACTION)) is None:
+                    if self._sql.run(partial(self._journal.find, name, StepKind.TRANSACTION)) is None:
                         self._fail(step, failed.error)
                     self._journal.leave(failed.error)
             return result_of(step, codec)
 
-    async def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Coroutine[Any, Any, Any]:
         """See `Context.atransaction`."""
+        return self._awaits.guard(name, partial(self._atransaction, name, function, args, kwargs), is_call=True)
+
+    async def _atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         async with self._ataking(name, StepKind.TRANSACTION) as caught:
             if not self._db.has_async_transactions:
                 raise StepError(f"Step {name!r}: Django has no transactions in async code. Use a `def` handler.")
@@ -162,7 +175,7 @@ class StepRunner:
                 step = self._journal.new(name, StepKind.TRANSACTION, StepStatus.DONE)
                 try:
                     async with AsyncExitStack() as stack:
-                        transaction = await self._aretrying(
+                        transaction = await self._sql.aretrying(
                             lambda: stack.enter_async_context(self._running.handlers.aopen(None, FIRST_TIMEOUT_S))
                         )
                         conn = transaction.aconnection
@@ -171,34 +184,43 @@ class StepRunner:
                             value = _unless_outcome(await _awaited(function(*args, **kwargs)))
                             await cancellable(conn.run_sync(lambda _: transaction.finish()))
                         step = done = self._with_result(step, codec, value)
-                        await self._finish(cancellable(conn.run_sync(lambda _: self._commit(transaction, done))))
+                        await self._sql.finish(cancellable(conn.run_sync(lambda _: self._commit(transaction, done))))
                 except _NotCommitted as failed:
-                    if await self._arun(partial(self._journal.find, name, StepKind.TRANSACTION)) is None:
+                    if await self._sql.arun(partial(self._journal.find, name, StepKind.TRANSACTION)) is None:
                         self._fail(step, failed.error)
                     self._journal.leave(failed.error)
             return result_of(step, codec)
 
-    def wait(self, name: str, wait: Wait) -> Any:
-        """Return the result of a wait that is over, or end the attempt."""
-        with self._taking(name, kind := _KINDS[type(wait)]):
+    def take(self, name: str, request: Request) -> Any:
+        """Take a step that calls no function, and return its result. A wait that isn't over ends the attempt."""
+        with self._taking(name, kind := _KINDS[type(request)]):
             self._take_turn(name, kind)
-            return self._run(Waiting(self._app, self._journal, name, wait).run)
+            return self._sql.run(self._operation(name, request, list(self._journal.failures)))
 
-    async def await_(self, name: str, wait: Wait) -> Any:
-        """`wait` for async code."""
-        async with self._ataking(name, kind := _KINDS[type(wait)]):
-            await self._atake_turn(name, kind)
-            return await self._arun(Waiting(self._app, self._journal, name, wait).run)
+    def atake(self, name: str, request: Request) -> Coroutine[Any, Any, Any]:
+        """`take` for async code."""
+
+        async def take() -> Any:
+            async with self._ataking(name, kind := _KINDS[type(request)]) as caught:
+                await self._until(partial(self._activate, name, kind))
+                return await self._sql.arun(self._operation(name, request, caught))
+
+        return self._awaits.guard(name, take, is_call=False)
+
+    def _operation(self, name: str, request: Request, caught: list[Failure]) -> Callable[[], Operation[Any]]:
+        if isinstance(request, Wait):
+            return Waiting(self._app, self._journal, name, request).run
+        return Marking(self._app, self._journal, name, request, caught).run
 
     def publish(self, name: str, published: Published[Any], value: Any) -> None:
         """See `Context.publish`."""
         write = self._publishing(name, published, value)
-        self.step(name, lambda: self._run(write), (), {})
+        self.step(name, lambda: self._sql.run(write), (), {})
 
-    async def apublish(self, name: str, published: Published[Any], value: Any) -> None:
+    def apublish(self, name: str, published: Published[Any], value: Any) -> Coroutine[Any, Any, None]:
         """See `Context.apublish`."""
         write = self._publishing(name, published, value)
-        await self.astep(name, lambda: self._arun(write), (), {})
+        return self.astep(name, lambda: self._sql.arun(write), (), {})
 
     def _publishing(self, name: str, published: Published[Any], value: Any) -> Callable[[], Operation[None]]:
         try:
@@ -214,12 +236,11 @@ class StepRunner:
     def continue_as_new(self, args: Any, kwargs: Any) -> NoReturn:
         """See `Context.continue_as_new`."""
         with self._taking("ctx.continue_as_new", StepKind.STEP, is_async=True):  # it sends no statement
-            if "ctx.continue_as_new" in self._journal.to_abort:
-                raise aborted("ctx.continue_as_new")
-            if self._journal.is_cleanup:
-                raise StepError("A job can't continue as new in its clean-up. Return, or re-raise the StepAborted.")
+            self._awaits.check()
+            if not self._running.context.stopping:
+                self._journal.check_order("ctx.continue_as_new", StepKind.STEP)
             run = next_run(self._job, self._running.record, args, kwargs)
-            size = len(run.columns["payload"] or "")
+            size = len(str(run.columns["payload"]))
             self._running.context._attach(Attachment("steps", None))  # noqa: SLF001
             self._journal.leave(self._journal.rewind or ContinueAsNew(Attachment("steps", run, size)))
 
@@ -234,12 +255,14 @@ class StepRunner:
             raise StepError(
                 f"Step {shown(name)} was started after the handler had ended. Wait for all steps before you return."
             )
+        if not is_async:
+            self._awaits.check()
         try:
             with self._lock:
-                self._check(name, is_async=is_async)
-                self._names.add(name)
-                if journal.is_cleanup and not self._compensates():
-                    journal.to_abort.add(name)
+                self._check(name, kind, is_async=is_async)
+                journal.taken.add(key := key_of(name, kind))
+                if self._running.origin is (_current_task() or threading.current_thread()):
+                    journal.in_order.add(key)
         except StepError as error:
             journal.leave(error)
         token = _inside.set(self)
@@ -247,9 +270,6 @@ class StepRunner:
             yield
         except StepFailed as error:
             self._has_failed, error.__context__ = True, None  # later attempts don't have the function's exception
-            if isinstance(error, StepAborted):
-                for task in lineage.get():
-                    self._aborted.setdefault(task, next(task_numbers))
             raise
         except asyncio.CancelledError:
             if self._running.context.stop_reason is None and journal.leaving is None:
@@ -259,7 +279,7 @@ class StepRunner:
             journal.leave(error)
         finally:
             with self._lock:
-                self._active.pop(name, None)
+                self._active.pop(key, None)
                 self._lock.notify_all()
             _inside.reset(token)
 
@@ -267,27 +287,23 @@ class StepRunner:
     async def _ataking(self, name: str, kind: StepKind) -> AsyncGenerator[list[Failure]]:
         """`_taking` for async code. It loads the journal, and yields the failures that the handler has gone past."""
         with self._taking(name, kind, is_async=True):
-            self._taken[name] = _Taken(_this_task(), _this_task().cancelling())
+            self._taken.append(taken := _Taken(_this_task(), _this_task().cancelling()))
             try:
                 try:  # `task.cancel()` returns before its step has ended
-                    await self._until(lambda: not any(each.is_cancelled for each in self._taken.values()))
+                    await self._until(lambda: not any(each.is_cancelled for each in self._taken))
                     caught = list(self._journal.failures)
                 finally:  # parallel steps share the read, so that its timing can't put one before another
-                    self._loading = self._loading or asyncio.ensure_future(self._arun(self._journal.load))
-                    await self._finish(self._loading)
+                    self._loading = self._loading or asyncio.ensure_future(self._sql.arun(self._journal.load))
+                    await self._sql.finish(self._loading)
                 yield caught
             finally:
-                del self._taken[name]
+                self._taken.remove(taken)
                 self._notify()
-
-    def _compensates(self) -> bool:
-        """Return whether `StepAborted` has come to this task or its origin. Each other branch must get its own."""
-        return any(self._aborted.get(task, inf) < child for task, child in pairwise((*lineage.get(), inf)))
 
     def _begin(self, name: str, kind: StepKind) -> Checkpoint | None:
         """Return the saved call with this name, or None when its function may run."""
         self._take_turn(name, kind)
-        step = self._run(partial(self._journal.find, name, kind))
+        step = self._sql.run(partial(self._journal.find, name, kind))
         if step is not None and step.status is StepStatus.CANCELLED:
             raise StepError(f"An earlier attempt cancelled step {name!r}. Rename the step to run it.")
         if step is not None and step.status is StepStatus.AGAIN:
@@ -303,9 +319,9 @@ class StepRunner:
             await self._until(lambda: self._has_ended or journal.leaving is not None)
             raise asyncio.CancelledError if self._has_ended else Leave
         if step is None or not step.is_over:
-            await self._atake_turn(name, kind)
+            await self._until(partial(self._activate, name, kind))
             # This also lets the other steps of a `gather` begin before this one can fail.
-            if (step := await self._arun(partial(journal.find, name, kind, caught))) is not None:
+            if (step := await self._sql.arun(partial(journal.find, name, kind, caught))) is not None:
                 raise journal.fail_as(step)
         return step
 
@@ -313,30 +329,27 @@ class StepRunner:
         with self._lock:
             self._lock.wait_for(partial(self._activate, name, kind))
 
-    async def _atake_turn(self, name: str, kind: StepKind) -> None:
-        await self._until(partial(self._activate, name, kind))
-
     def _activate(self, name: str, kind: StepKind) -> bool:
-        """Let a step begin, unless it has to wait for others. Only plain steps run side by side."""
+        """Let a step begin, unless it has to wait for others. A wait or a transaction runs alone."""
         if self._journal.leaving is not None:
             raise Leave
         with self._lock:
             kinds = {kind, *self._active.values()}
             if self._active and kinds & WAITS and not self._has_failed:
-                other = next(iter(self._active))
+                other, _ = next(iter(self._active))
                 raise StepError(
                     f"Step {name!r} runs at the same time as step {other!r}, but a wait must run alone. To wait in "
                     "parallel, use child jobs."
                 )
-            if self._active and kinds != {StepKind.STEP}:
+            if (key := key_of(name, kind)) in self._active or (self._active and kinds & _ALONE):
                 return False
-            self._active[name] = kind
+            self._active[key] = kind
             return True
 
     async def _until(self, fact: Callable[[], bool]) -> None:
         """Wait for a fact. It is checked whenever an async step or the handler ends, and now and then for threads."""
         while not fact():
-            timer = asyncio.get_running_loop().call_later(RETRY_S, self._notify)
+            timer = asyncio.get_running_loop().call_later(THREAD_POLL_S, self._notify)
             try:
                 await self._changed.wait()
             finally:
@@ -346,10 +359,10 @@ class StepRunner:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def _check(self, name: str, *, is_async: bool) -> None:
+    def _check(self, name: str, kind: StepKind, *, is_async: bool) -> None:
         """Raise `StepError` if a step can't be taken here."""
         check_text(name, what="a step's name", high=NAME_BYTES, error_class=StepError)
-        if name in self._names:
+        if key_of(name, kind) in self._journal.taken and kind is not StepKind.PATCH:
             why = "is used twice. Each step needs its own name, for example f'page:{number}' in a loop."
         elif self._job.transactional:
             why = "is in a job with transactional=True. Remove that option, and use ctx.transaction."
@@ -388,8 +401,6 @@ class StepRunner:
 
     def _fail(self, step: Checkpoint, error: Exception, *, is_outage: bool = False) -> NoReturn:
         error = _first_in(error, Dead) or error
-        if not is_outcome(error):
-            error.add_note(f"in step {step.name!r}")
         if is_outage or not self._is_final(error):
             self._journal.leave(error)
         reason = error.reason if isinstance(error, Dead) else safe_summary(error)
@@ -430,55 +441,6 @@ class StepRunner:
             raise _NotCommitted(error) from None
         self._journal.saved(step)
 
-    # --- outages --------------------------------------------------------------------------------------------
-
-    def _run(self, operation: Callable[[], Operation[T]]) -> T:
-        return self._retrying(lambda: operate.run(self._db, operation(), what=WHAT))
-
-    async def _arun(self, operation: Callable[[], Operation[T]]) -> T:
-        return await self._finish(self._aretrying(lambda: operate.arun(self._db, operation(), what=WHAT)))
-
-    async def _finish(self, work: Awaitable[T]) -> T:
-        """Await statements, and hold back the handler's cancellation until the journal knows their outcome."""
-        task, cancellation = asyncio.ensure_future(work), None
-        while not task.done():
-            try:
-                await asyncio.wait([task])
-            except asyncio.CancelledError as error:
-                cancellation = error
-                if self._running.context.stop_reason is not None:
-                    task.cancel()
-        if cancellation is not None and (task.cancelled() or isinstance(task.exception(), StepFailed | None)):
-            raise cancellation
-        return task.result()
-
-    def _retrying(self, work: Callable[[], T]) -> T:
-        timeouts = query_timeouts()
-        while True:
-            try:
-                with sockets.within(next(timeouts)):
-                    return work()
-            except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
-                self._before_retry(error)
-            time.sleep(RETRY_S)
-
-    async def _aretrying(self, work: Callable[[], Awaitable[T]]) -> T:
-        timeouts = query_timeouts()
-        while True:
-            try:
-                return await bounded(self._db, work(), next(timeouts))
-            except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
-                self._before_retry(error)
-            await asyncio.sleep(RETRY_S)
-
-    def _before_retry(self, error: Exception) -> None:
-        """Raise a database error again, unless it can pass and the attempt still has its lease and its time."""
-        context = self._running.context
-        context.raise_if_lost()
-        if context.stop_reason or (isinstance(error, DBAPIError) and not self._db.dialect.errors.is_transient(error)):
-            raise error
-        self._journal.doubt()
-
     # --- the end of the attempt -----------------------------------------------------------------------------
 
     def end(self, value: Any, error: BaseException | None) -> Any:
@@ -487,7 +449,7 @@ class StepRunner:
         _raise_interruption(error)
         error = _first_in(error, StepFailed) or error
         for step in self._last_rows(value, error):
-            self._run(partial(self._journal.save, step))
+            self._sql.run(partial(self._journal.save, step))
         return self._result(value, error)
 
     async def aend(self, value: Any, error: BaseException | None) -> Any:
@@ -495,7 +457,7 @@ class StepRunner:
         self._has_ended = True  # first, or a parallel branch's next step would save the failure as caught
         self._notify()
         if isinstance(error, asyncio.CancelledError):  # or a step in its own task would run beside the next attempt
-            for each in self._taken.values():
+            for each in self._taken:
                 if not each.is_cancelled:
                     each.task.cancel()
             await self._until(lambda: not self._taken)
@@ -503,7 +465,7 @@ class StepRunner:
         error = _first_in(error, StepFailed) or error
         await self._until(lambda: not self._taken)
         for step in self._last_rows(value, error):
-            await self._arun(partial(self._journal.save, step))
+            await self._sql.arun(partial(self._journal.save, step))
         return self._result(value, error)
 
     def _last_rows(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
@@ -511,6 +473,8 @@ class StepRunner:
         journal = self._journal
         if error is None and journal.leaving is None:
             journal.leaving = journal.rewind
+            with suppress(Leave):
+                self._awaits.check()
         end = journal.leaving or error or value
         failures = [each for each in journal.failures if each.error is not None]
         if end is None or isinstance(end, Ack | Drop):
@@ -526,10 +490,9 @@ class StepRunner:
             error = journal.leaving
             if is_outcome(error):
                 return error
-        elif isinstance(error, StepAborted) and journal.is_cleanup:
-            journal.report_cut_off()
-            return None  # the clean-up is over
-        elif error is not None:  # operators need the function's own error
+        elif isinstance(error, StepFailed):
+            self._running.report(Fact.STEP_FAILED)
+            # Operators need the function's own error.
             error = next((each.cause for each in journal.failures if each.error is error and each.cause), error)
         if error is not None:
             raise error
@@ -558,6 +521,10 @@ async def _awaited(value: Any) -> Any:
         raise SafeError(
             "The step's function awaited something that was cancelled. Catch that CancelledError in the function."
         ) from error
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    return asyncio.current_task() if _is_on_event_loop() else None
 
 
 def _this_task() -> asyncio.Task[Any]:

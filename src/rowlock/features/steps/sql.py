@@ -22,18 +22,19 @@ from rowlock.features.steps.rows import (
     PUBLISHED,
     ROW_FORMAT,
     Checkpoint,
+    Key,
     StepKind,
     StepStatus,
 )
 from rowlock.model.batched import batched
-from rowlock.model.cleanup import Cleanup
 from rowlock.model.context import headers_of
 from rowlock.model.settlement import State
-from rowlock.model.steps import run_number
+from rowlock.model.steps import Compensation, run_number
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.endings import IS_CLOSED, IS_DEFERRED
 from rowlock.store.types import Claimed, FencedUpdate, uncached
 
 log = logging.getLogger("rowlock")
@@ -48,7 +49,7 @@ _RESTART = (
 class Saved(NamedTuple):
     """The steps of a job, when its attempt took the first one."""
 
-    steps: dict[str, Checkpoint]
+    steps: dict[Key, Checkpoint]
     open_batches: set[int]
 
 
@@ -59,9 +60,10 @@ _SAVED = select(schema.step, _b.id.label("found_batch"), _b.ended_at).outerjoin(
 def load(conn: Connection, db: SqlContext, id: int) -> Saved:
     """Return the saved steps of a job. Raises `StepError` if one is unreadable, because it must not run again."""
     rows = fetch(conn, _SAVED.where(_s.job_id == id, IS_CHECKPOINT))
-    steps = {step.name: step for _, step in ROW_FORMAT.read(db, rows)}
+    steps = {step.key: step for _, step in ROW_FORMAT.read(db, rows)}
+    readable = {(step.name, step.kind.value) for step in steps.values()}
     for row in rows:
-        if row.name not in steps or row.batch != row.found_batch:
+        if (row.name, row.kind) not in readable or row.batch != row.found_batch:
             raise StepError(f"Saved step {row.name!r} can't be read. Fix its row, or replay the job with --restart.")
     return Saved(steps, {row.batch for row in rows if row.batch is not None and row.ended_at is None})
 
@@ -76,13 +78,6 @@ def reload(conn: Connection, db: SqlContext, record: Claimed) -> Saved:
 def hold(conn: Connection, db: SqlContext, record: Claimed) -> None:
     """Lock the attempt's job until the transaction ends. Raises `LeaseLost`."""
     if not db.dialect.fenced_update(conn, db, _fence(record, _UNCHANGED), wait=True):
-        raise _lost(record)
-
-
-def arm(conn: Connection, db: SqlContext, record: Claimed) -> None:
-    """Note that the job begins a step, and so needs its clean-up from now on. Raises `LeaseLost`."""
-    fence = _fence(record, f"cleanup = '{Cleanup.ARMED}', expires_at = NULL")
-    if not db.dialect.fenced_update(conn, db, fence, wait=True):
         raise _lost(record)
 
 
@@ -105,6 +100,16 @@ def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) ->
     fence = _fence(record, _RESTART if step.is_progress else _UNCHANGED)
     if not db.dialect.fenced_upsert(conn, db, fence, schema.step.name, ("job_id", "name", "kind"), row):
         raise _lost(record)
+
+
+def save_with_compensations(conn: Connection, db: SqlContext, record: Claimed, steps: Sequence[Checkpoint]) -> None:
+    """Write checkpoints that add or drop a compensation, and whether the job may end now. Raises `LeaseLost`."""
+    with db.transaction(conn):
+        for step in steps:
+            save(conn, db, record, step)
+        owed = select(_s.name).where(_s.job_id == record.id, _s.status == StepStatus.OUTSTANDING.value).limit(1)
+        value = "NULL" if conn.scalar(owed) is None else f"'{Compensation.OUTSTANDING}'"
+        conn.execute(uncached(f"{db.dialect.update_jobs(f'compensation = {value}', [record.id])} AND NOT {IS_CLOSED}"))
 
 
 def publish(conn: Connection, db: SqlContext, record: Claimed, name: str, value: str) -> None:
@@ -210,14 +215,6 @@ def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     _end_waits(conn, db, ids, StepKind.SLEEP)
 
 
-def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
-    """Delete the steps and signals of these replayed jobs, and make those due that were cancelled during a wait."""
-    waiting = select(_s.job_id).where(_s.job_id.in_(ids), _s.status == StepStatus.WAITING.value)
-    if found := conn.execute(waiting).scalars().all():
-        _make_due(conn, db, found)
-    delete_of(conn, db, ids)
-
-
 def forget_failures(conn: Connection, ids: Sequence[int]) -> None:
     """Let these replayed jobs call the functions again whose failures have ended their attempts."""
     failed = [_s.kind.in_(sorted(kind.value for kind in CALLS)), _s.status == StepStatus.AGAIN.value]
@@ -243,7 +240,7 @@ def _end_waits(conn: Connection, db: SqlContext, ids: Sequence[int], kind: StepK
 
 
 def _make_due(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
-    statement = db.dialect.update_jobs("run_at = :now", sorted(set(ids)), State.PENDING)
+    statement = f"{db.dialect.update_jobs('run_at = :now', sorted(set(ids)), State.PENDING)} AND NOT {IS_DEFERRED}"
     conn.execute(uncached(statement), {"now": db.dialect.to_db(database_now(conn, db))})
 
 

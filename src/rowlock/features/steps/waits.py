@@ -8,14 +8,12 @@ from functools import partial
 from itertools import islice
 from typing import Any, NoReturn
 
-from rowlock.databases import of_call
 from rowlock.errors import ArgumentError, CorruptPayload, JobFailed, RowlockError, StepError, StepFailed
 from rowlock.features.steps import children, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.codecs import json_codec, signal_codec
 from rowlock.features.steps.journal import Failure, Journal, own, result_of
 from rowlock.features.steps.rows import CHILDREN_ENDED, Checkpoint, ChildFailure, Children, StepKind, StepStatus
-from rowlock.model.calls import shared_connection
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import instant
 from rowlock.model.job import Call
@@ -56,7 +54,7 @@ class Waiting:
             case SignalWait() as wait:
                 return self._signal(wait)
             case ChildrenWait() as wait:
-                return self._children(wait)
+                return self._child(wait) if wait.is_single else self._children(wait)
 
     @property
     def _is_retry(self) -> bool:
@@ -137,6 +135,9 @@ class Waiting:
 
     # --- children -------------------------------------------------------------------------------------------
 
+    def _child(self, wait: ChildrenWait) -> Operation[Any]:
+        return (yield from self._children(wait))[0]
+
     def _children(self, wait: ChildrenWait) -> Operation[list[Any]]:
         journal = self._journal
         step = yield from journal.find(self._name, StepKind.CHILDREN)
@@ -207,13 +208,9 @@ class Waiting:
         return calls
 
     def _check(self, calls: list[Call]) -> None:
-        connection, detached = shared_connection(calls, self._app.declared_jobs, None, False, who="children")
-        if connection is not None or detached:
-            raise ArgumentError("Children are enqueued with their step. Remove connection= and detached= from them.")
-        databases, now = self._app.databases, self._db.clock.host_now()
+        children.check(self._app, self._db, calls)
+        now = self._db.clock.host_now()
         for call in calls:
-            if call.request.batch is not None or call.request.debounce_ms:
-                raise ArgumentError(f"Child {call.job.name!r} can't have a batch or a debounce. Remove that option.")
             call.request.check_expiry(call.job.name, now)
             kept = call.job._kept_result
             if call.request.key is not None and kept is not None and kept.keep_ms < call.job._insert_policy.dedupe_ms:
@@ -221,12 +218,7 @@ class Waiting:
                     f"The key of child {call.job.name!r} could match an earlier job whose result is gone. Make "
                     "keep_result at least as long as dedupe_for."
                 )
-        for call in {(call.job, call.options.get("schema")): call for call in calls}.values():
-            job = call.job
-            if of_call(databases, call).name != self._db.name:
-                raise ArgumentError(
-                    f"Child {job.name!r} is in another database or schema than its parent. Use {self._db.name!r}."
-                )
+        for job in {call.job for call in calls}:
             if job._has_handler and job._can_be_typed and job._kept_result is None and returns_value(job):
                 raise ArgumentError(f'Child {job.name!r} returns a value that isn\'t kept. Add keep_result="1h" to it.')
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rowlock.features.steps import waking
+from rowlock.features.steps import cancelling, waking
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
@@ -64,11 +64,11 @@ class Waker(Service):
 
     async def _scan(self) -> bool:
         """Check one page of waiting parents. Return whether the children of any were cancelled."""
-        parents, self._after = await self.query(self.db.aread(waking.cancelled_parents, self._after))
+        parents, self._after = await self.query(self.db.aread(cancelling.cancelled_parents, self._after))
         done = False
         for parent in parents:
-            page = waking.CancelledPage(0, is_done=False)
+            page = cancelling.CancelledPage(0, is_done=False)
             while page.after is not None:
-                page = await self.query(self.db.arun(waking.cancel_children, parent, page.after))
+                page = await self.query(self.db.arun(cancelling.cancel_children, parent, page.after))
             done |= page.is_done
         return done

@@ -1,4 +1,4 @@
-"""The statements that wake waiting jobs, and that pass a cancel on to children.
+"""The statements that wake waiting jobs.
 
 No wake-up is lost, because a signal stays `new` while its job runs. It is marked as `seen` only after one statement has
 found both the signal and its job not running. Every later attempt begins after the signal's commit, and so finds it.
@@ -20,20 +20,14 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import sql
 from rowlock.features.steps.rows import CHILDREN_ENDED
-from rowlock.model.batches import batch_id
-from rowlock.model.cleanup import Cleanup
-from rowlock.model.context import headers_of
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store import schema
-from rowlock.store.admin.audit import AuditContext
-from rowlock.store.admin.cancel import cancel_or_request
-from rowlock.store.admin.records import Filter
-from rowlock.store.database import Database
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
-from rowlock.store.types import UNPARK, Claimed, as_str, one_of, uncached
+from rowlock.store.jobs.endings import IS_DEFERRED
+from rowlock.store.types import UNPARK, as_str, one_of, uncached
 
 PAGE = 200
 """The number of signals or children that one transaction handles."""
@@ -92,7 +86,7 @@ SELECT s.id, s.job_id, s.name, j.job, j.state, CASE WHEN {sql.UNREAD} THEN 1 ELS
     with db.transaction(conn):
         locked = _lock_idle(conn, db, {each.job_id for each in new})
         found = [each for each in new if each.job_id in locked or each.state is None]
-        queues = _make_due(conn, db, {row.job_id: locked[row.job_id] for row in found if row.waits and row.state})
+        queues = make_due(conn, db, {row.job_id: locked[row.job_id] for row in found if row.waits and row.state})
         if useless := [each.id for each in found if each.state is None or not each.is_unread]:
             db.dialect.delete_by_id(conn, schema.signal.name, useless)
         unread = [each for each in found if each.is_unread]
@@ -148,7 +142,7 @@ def wake_parents(conn: Connection, db: SqlContext, parents: Collection[int]) -> 
     locked = _lock_idle(conn, db, parents)
     for id in sorted(set(parents) - locked.keys()):  # it may be about to leave
         sql.send(conn, db, id, CHILDREN_ENDED, "null")
-    return _make_due(conn, db, locked)
+    return make_due(conn, db, locked)
 
 
 def _lock_idle(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, str]:
@@ -158,91 +152,14 @@ def _lock_idle(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[i
     return {row.id: as_str(row.queue) for row in rows}
 
 
-def _make_due(conn: Connection, db: SqlContext, jobs: Mapping[int, str]) -> set[str]:
+def make_due(conn: Connection, db: SqlContext, jobs: Mapping[int, str]) -> set[str]:
     """Make locked jobs due, and return their queues. Include cancelled jobs, because a replay keeps their time."""
     if not jobs:
         return set()
     now = db.dialect.now(db)
     change = db.dialect.update_jobs(f"run_at = {now}, {UNPARK}", sorted(jobs), State.PENDING, State.CANCELLED)
-    conn.execute(uncached(f"{change} AND run_at > {now}"), db.now_params())
+    conn.execute(uncached(f"{change} AND run_at > {now} AND NOT {IS_DEFERRED}"), db.now_params())
     queues = set(jobs.values())
     for queue in sorted(queues):
         db.dialect.enqueue.notify(conn, db, queue)
     return queues
-
-
-# --- cancelled parents --------------------------------------------------------------------------------------------
-
-
-class CancelledParent(NamedTuple):
-    """A cancelled job that waits for a batch of children."""
-
-    id: int
-    batch: int
-
-
-class CancelledPage(NamedTuple):
-    """The result of `cancel_children`."""
-
-    after: int | None
-    """The cursor for the next page, or None if there is none."""
-    is_done: bool
-    """False if there are more children, or if the parent was locked or has been replayed."""
-
-
-def cancelled_parents(conn: Connection, db: SqlContext, after: int) -> tuple[list[CancelledParent], int]:
-    """Check one page of waiting parents. Return the cancelled ones, and the next `after`, which is 0 at the end."""
-    page = f"{waiting_parents(db)} AND s.job_id > :after"
-    bound = text(f"SELECT s.job_id FROM {page} ORDER BY s.job_id LIMIT 1 OFFSET {SCAN - 1}")
-    last: int | None = conn.execute(bound, {"after": after}).scalar()
-    statement = (
-        f"SELECT s.job_id, s.batch FROM {page} {'' if last is None else 'AND s.job_id <= :last'}"
-        " AND s.batch IS NOT NULL AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"
-    )
-    rows = fetch(conn, text(statement), {"after": after, "last": last})
-    return [CancelledParent(row.job_id, row.batch) for row in rows], last or 0
-
-
-# A second cancel would be final, so this leaves out the children that are about to clean up after the first.
-_ACTIVE_CHILDREN = text(f"""
-SELECT j.id, j.state, j.headers FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
- WHERE m.batch = :batch AND m.job_id > :after AND j.state IN ('pending', 'running') AND NOT EXISTS (
-       SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch
-        WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL)
-   AND (j.cleanup IS NULL OR (j.cleanup <> '{Cleanup.CANCELLED}'
-        AND (SELECT k.id FROM rowlock_cancel k WHERE k.id = j.id) IS NULL))
- ORDER BY m.job_id LIMIT {PAGE}""")
-_WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch = :batch")
-
-
-def cancel_children(conn: Connection, db: Database, parent: CancelledParent, after: int) -> CancelledPage:
-    """Cancel one page of the children that a cancelled job has created, unless another batch waits for them."""
-    with db.transaction(conn):
-        lock = db.dialect.select_jobs("id, queue", [parent.id], State.CANCELLED)
-        if not (locked := fetch(conn, uncached(f"{lock} {db.dialect.skip_locked()}"))):
-            return CancelledPage(None, is_done=False)
-        if (following := _cancel_page(conn, db, parent, after)) is not None:
-            return CancelledPage(following, is_done=False)
-        conn.execute(_WAIT_AGAIN, {"id": parent.id, "batch": parent.batch})
-        _make_due(conn, db, {row.id: as_str(row.queue) for row in locked})  # for its replay
-    return CancelledPage(None, is_done=True)
-
-
-def cancel_for_cleanup(conn: Connection, db: Database, record: Claimed, batch: int) -> None:
-    """Cancel the children of a job whose clean-up aborts its wait for them. Raises `LeaseLost`."""
-    after = 0
-    while after is not None:
-        with db.transaction(conn):
-            sql.hold(conn, db, record)
-            after = _cancel_page(conn, db, CancelledParent(record.id, batch), after)
-
-
-def _cancel_page(conn: Connection, db: Database, parent: CancelledParent, after: int) -> int | None:
-    """Cancel one page of a locked parent's children. Return the cursor for the next page, if there is one."""
-    rows = fetch(conn, _ACTIVE_CHILDREN, {"batch": parent.batch, "after": after})
-    # A job that existed already, with a child's key, has another batch in its headers, or none.
-    own = [row for row in rows if batch_id(headers_of(row.headers)) == parent.batch]
-    pending = {row.id for row in own if row.state == State.PENDING}
-    audit = AuditContext({"parent": parent.id}, None)
-    cancel_or_request(conn, db, pending, {row.id for row in own} - pending, audit, None, Filter())
-    return rows[-1].id if len(rows) == PAGE else None

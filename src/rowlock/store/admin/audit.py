@@ -125,6 +125,10 @@ class AuditContext(NamedTuple):
     detail: Mapping[str, object]
     by: str | None
 
+    def forced(self, force: bool) -> AuditContext:
+        """Return this context, with a note if the change was made with `force`."""
+        return AuditContext({**self.detail, "force": True}, self.by) if force else self
+
 
 def note_more(
     conn: Connection, db: Database, action: Action, context: AuditContext, entry: int | None, count: int

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
@@ -28,6 +28,7 @@ from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, he
 from rowlock.store.database import Database
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import endings
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.types import uncached
@@ -69,6 +70,8 @@ class Change(ABC):
     """The action's past participle for messages, for example "replayed"."""
     states: tuple[State, ...]
     """The job states that this change applies to."""
+    force = False
+    """Whether the change overrides what protects a job. The audit row says so."""
     takes_keys: ClassVar[bool] = True
     """Whether the change makes jobs pending, so that their deduplication keys must be unused."""
 
@@ -86,6 +89,10 @@ class Change(ABC):
     def why_not(self, row: Any) -> str | None:
         """Return why this job can't be changed, or None if it can."""
         return None if row.state in self.states else f"it is {row.state}, not {' or '.join(self.states)}"
+
+    def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
+        """Return why some of these jobs can't be changed, for reasons that their rows don't show."""
+        return {}
 
     def names(self, row: Any) -> tuple[str, ...]:
         """Return the job's name followed by its aliases, which share deduplication keys."""
@@ -225,7 +232,7 @@ def _write(
         rows = [row for row in rows if row.id in matches]
     batch = change.apply(conn, rows, held, dry_run=dry_run)
     if batch.ids and not dry_run:
-        entry = note_more(conn, change.db, change.action, audit, entry, len(batch.ids))
+        entry = note_more(conn, change.db, change.action, audit.forced(change.force), entry, len(batch.ids))
     return _Written(batch, entry, change.unknown(conn, batch.ids) if batch.ids else 0)
 
 
@@ -255,12 +262,16 @@ def _check(conn: Connection, change: Change, id: int) -> None:
     row = conn.execute(text(f"SELECT {_columns(change.db)} FROM rowlock_job WHERE id = :id"), {"id": id}).first()
     if row is None:
         raise no_record(change.db, id)
-    if why := change.why_not(row):
+    if why := change.why_not(row) or change.refusals(conn, [id]).get(id):
         raise InvalidState(f"Job {id} can't be {change.done}, because {with_stop(why)}")
 
 
 def _columns(db: SqlContext) -> str:
-    return ", ".join(db.dialect.quoted(name) for name in _COLUMNS) + ", payload = '' AS lacks_arguments"
+    facts = (
+        f"payload = '' AS lacks_arguments, {endings.MAY_NOT_END} AS may_not_end, {endings.IS_DEFERRED} AS is_deferred,"
+        f" {endings.IS_CLOSED} AS is_closed"
+    )
+    return ", ".join([*(db.dialect.quoted(name) for name in _COLUMNS), facts])
 
 
 def _page(change: Change, filter: Filter, after: int, conn: Connection) -> IdPage:
@@ -303,4 +314,7 @@ def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -
     still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
     rows = fetch(conn, uncached(f"{statement} {dialect.skip_locked() if lock else ''}"))
-    return [ChosenJob(id=row.id, names=change.names(row), key=row.key) for row in rows if not change.why_not(row)]
+    if not (rows := [row for row in rows if not change.why_not(row)]):
+        return []
+    refused = change.refusals(conn, [row.id for row in rows])
+    return [ChosenJob(id=row.id, names=change.names(row), key=row.key) for row in rows if row.id not in refused]

@@ -1,19 +1,19 @@
 """Cancel jobs. Pending jobs are cancelled immediately, and running jobs get a request in `rowlock_cancel`.
 
 Cancelling never locks or waits for a running job. A pending job that another transaction has locked is treated as
-running.
+running. The end of a job that may not end is deferred (`store/jobs/endings.py`), also if it is dead or blocked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import InvalidState
-from rowlock.model.cleanup import Cleanup, starts
-from rowlock.model.settlement import State
+from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
+from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.steps import Compensation
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.bulk import (
     BulkResult,
@@ -25,51 +25,59 @@ from rowlock.store.admin.bulk import (
     still_matching,
 )
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
+from rowlock.store.admin.replay import DEAD_LETTERS
+from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Requeue
 from rowlock.store.database import Database
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs import cleanups
+from rowlock.store.feature import needed
+from rowlock.store.jobs import endings
 from rowlock.store.jobs.cancel_requests import AS_CANCELLED
 from rowlock.store.jobs.freed_keys import remember
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.types import uncached
 
 ACTIVE = (State.PENDING, State.RUNNING)
-"""The states in which a record can be cancelled."""
-States = dict[int, str]
+"""The states in which any job can be cancelled."""
+Rows = dict[int, Any]
 
 
 class CancelResult(NamedTuple):
-    """The result of one batch: the cancelled ids, the running ids that got a cancel request, and all states read."""
+    """The result of one batch."""
 
-    cancelled: set[int]
-    asked: set[int]
-    seen: States
+    changed: dict[int, State]
+    """The new states: cancelled, running with a cancel request, or pending with a deferred end."""
     entry: int | None
     """The id of the change's row in the audit table."""
-    cleaning: frozenset[int] = frozenset()
-    """The pending jobs that clean up before they are cancelled."""
+    conflicts: Mapping[int, int] = {}
+    """The dead or blocked jobs that can't become pending, each with the active job that has its key."""
 
 
-def cancel_one(db: Database, id: int, *, by: str | None = None, dry_run: bool = False) -> Operation[State]:
-    """Cancel one record. Return the state it has now: cancelled, running until its worker ends it, or pending
-    for its clean-up.
+def cancel_one(
+    db: Database, id: int, *, by: str | None = None, dry_run: bool = False, force: bool = False
+) -> Operation[State]:
+    """Cancel one job, and return the state that it has now. A job that is cancelled or ending stays as it is.
 
-    Raises `NotFound` or `InvalidState`.
+    Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`.
     """
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
-    result = yield from _batch(db, Filter(), [id], AuditContext({"id": id}, by), None, dry_run=dry_run)
-    if id in result.cancelled:
-        return State.CANCELLED
-    if id in result.cleaning:
-        return State.PENDING
-    if id in result.asked:
-        return State.RUNNING
-    if id not in result.seen:
+    result = yield from _batch(db, Filter(), [id], AuditContext({"id": id}, by), None, dry_run=dry_run, force=force)
+    if id in result.changed:
+        return result.changed[id]
+    if result.conflicts.get(id) == UNSEEN:
+        raise EnqueueBusy(f"Job {id} can't be changed while another transaction is enqueueing the same key. Try again.")
+    if id in result.conflicts:
+        raise KeyTaken(id, result.conflicts[id])
+    if (row := (yield from _current(db, [id])).get(id)) is None:
         raise no_record(db, id)
-    raise InvalidState(
-        f"Job {id} can't be cancelled, because it is {result.seen[id]}. Only pending or running jobs can be cancelled."
-    )
+    if row.state == State.CANCELLED or (row.compensation is not None and _effect(row, force=force) is None):
+        return State(row.state)
+    if _effect(row, force=force) is None:
+        why = f"it is {row.state}. Only pending or running jobs can be cancelled."
+    else:
+        refusals: dict[int, str] = yield Step(lambda conn: needed(conn, db, [id]))
+        why = refusals.get(id, "another transaction is changing it. Try again.")
+    raise InvalidState(f"Job {id} can't be cancelled, because {why}")
 
 
 def cancel_all(
@@ -79,19 +87,19 @@ def cancel_all(
     limit: int | None = None,
     by: str | None = None,
     dry_run: bool = False,
+    force: bool = False,
     progress: ProgressCallback | None = None,
 ) -> Operation[BulkResult]:
-    """Cancel all pending and running records that match, or the `limit` oldest of them, in order of id.
+    """Cancel all jobs that match, or the `limit` oldest of them, in order of id.
 
-    Raises `InvalidState` for a filter by another state.
+    Dead and blocked jobs match only a filter by their state. Raises `InvalidState` for succeeded or cancelled ones.
     """
-    refuse_state(filter, ACTIVE, "cancelled")
+    refuse_state(filter, (*ACTIVE, *DEAD_LETTERS), "cancelled")
     audit = AuditContext(audit_context_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
-        result = yield from _batch(db, filter, ids, audit, entry, dry_run=dry_run)
-        changed = tuple(sorted(result.cancelled | result.asked | result.cleaning))
-        return BulkResult(len(changed), 0, ids=changed), result.entry
+        result = yield from _batch(db, filter, ids, audit, entry, dry_run=dry_run, force=force)
+        return BulkResult(len(result.changed), len(result.conflicts), ids=tuple(sorted(result.changed))), result.entry
 
     return (
         yield from in_batches(
@@ -100,77 +108,110 @@ def cancel_all(
     )
 
 
+def _effect(row: Any, *, force: bool) -> State | None:
+    """Return the state that a cancel gives a job, or None if it changes nothing."""
+    owes = row.compensation in {Compensation.OUTSTANDING, Compensation.RUNNING}
+    if row.state == State.RUNNING:
+        return State.RUNNING
+    if owes and not force:
+        return State.PENDING if row.compensation == Compensation.OUTSTANDING else None
+    return State.CANCELLED if owes or row.state == State.PENDING else None
+
+
 def _batch(
-    db: Database, filter: Filter, ids: list[int], audit: AuditContext, entry: int | None, *, dry_run: bool
+    db: Database, filter: Filter, ids: list[int], audit: AuditContext, entry: int | None, *, dry_run: bool, force: bool
 ) -> Operation[CancelResult]:
-    inside: States = yield Step(lambda conn: _states(conn, db, ids))
-    seen = dict(inside)
+    rows = yield from _current(db, ids)
+    planned = {id: state for id, row in rows.items() if (state := _effect(row, force=force)) is not None}
+    if planned and not force:
+        refused: dict[int, str] = yield Step(lambda conn: needed(conn, db, sorted(planned)))
+        planned = {id: state for id, state in planned.items() if id not in refused}
+    if dry_run or not planned:
+        return CancelResult(planned, entry)
+    states = {id: rows[id].state for id in planned}
+    return (yield Step(lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force)))
+
+
+def _current(db: Database, ids: list[int]) -> Operation[Rows]:
+    """Return the jobs' rows, without a lock."""
+    rows: Rows = yield Step(lambda conn: _rows(conn, db, ids))
     if db.dialect.enqueue.checks_keys_on_own_connection:
         # Read on both connections: the caller's snapshot may be stale, but only it has the caller's own changes.
-        outside: list[tuple[int, str]] = yield Step(
-            lambda conn: list(_states(conn, db, ids).items()), On.OUTSIDE_SNAPSHOT
-        )
-        seen |= {id_: state for id_, state in outside if state == State.RUNNING or inside.get(id_) != State.PENDING}
-    running = {id_ for id_, state in seen.items() if state == State.RUNNING}
-    waiting = {id_ for id_, state in seen.items() if state == State.PENDING}
-    if dry_run or not (running or waiting):
-        return CancelResult(waiting, running, seen, entry)
-    result: CancelResult = yield Step(lambda conn: cancel_or_request(conn, db, waiting, running, audit, entry, filter))
-    return result._replace(seen=seen | result.seen)
+        outside: list[Any] = yield Step(lambda conn: list(_rows(conn, db, ids).values()), On.OUTSIDE_SNAPSHOT)
+        pending = {id for id, row in rows.items() if row.state == State.PENDING}
+        rows |= {row.id: row for row in outside if row.state == State.RUNNING or row.id not in pending}
+    return rows
 
 
-def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
-    statement = uncached(f"SELECT id, state FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}")
-    return {row.id: row.state for row in fetch(conn, statement)}
+def _rows(conn: Connection, db: Database, ids: Collection[int], *, lock: bool = False) -> Rows:
+    """Return the jobs' rows. With `lock`, lock them, and skip those that are locked."""
+    if not ids:
+        return {}
+    jobs = db.dialect.select_jobs(f"id, job, {db.dialect.quoted('key')}, state, compensation", sorted(ids))
+    statement = f"{jobs} ORDER BY id {db.dialect.skip_locked()}" if lock else jobs
+    return {row.id: row for row in fetch(conn, uncached(statement))}
 
 
 def cancel_or_request(
     conn: Connection,
     db: Database,
-    waiting: set[int],
-    running: set[int],
+    states: Mapping[int, str],
     audit: AuditContext,
     entry: int | None,
     filter: Filter,
+    *,
+    force: bool = False,
 ) -> CancelResult:
-    """Cancel pending jobs, and write cancel requests for running or locked ones. `entry` is the audit row's id."""
-    locked = _locked(conn, db, waiting)
-    found: States = {row.id: row.state for row in locked}
-    matches = still_matching(conn, db, filter, sorted(waiting | running))
-    waiting, running = waiting & matches, running & matches
-    ending = {id_ for id_ in waiting if found.get(id_) == State.PENDING}
-    cleaning = {row.id for row in locked if row.id in ending and starts(Cleanup.CANCELLED, row.cleanup)}
-    ending -= cleaning
-    if cleanups.start(conn, db, cleaning, Cleanup.CANCELLED) < len(cleaning):  # in autocommit mode, as below
-        stored = cleanups.stored(conn, db, cleaning)
-        running |= {id_ for id_ in cleaning if stored.get(id_) != Cleanup.CANCELLED}
-        cleaning -= running
-    waiting -= cleaning
-    if ending and _end(conn, db, sorted(ending)) < len(ending):
-        # In autocommit mode the row locks were released before the UPDATE, so some states may have changed.
-        found = _states(conn, db, sorted(waiting))
-        ending = {id_ for id_ in ending if found.get(id_) == State.CANCELLED}
-    remember(conn, db, ending)
+    """Cancel jobs that were seen in these states, or write cancel requests. `entry` is the audit row's id."""
+    locked = _rows(conn, db, [id for id, state in states.items() if force or state != State.RUNNING], lock=True)
+    matches = still_matching(conn, db, filter, sorted(states))
+    effects = {id: _effect(row, force=force) for id, row in locked.items() if id in matches}
     # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
-    to_request = running | {id_ for id_ in waiting if found.get(id_, State.RUNNING) == State.RUNNING}
-    if to_request:
-        db.dialect.note_cancels(conn, db, sorted(to_request), audit.by)
-    count = len(ending) + len(cleaning) + len(to_request)
-    if count:
-        entry = note_more(conn, db, Action.CANCEL, audit, entry, count)
-    return CancelResult(ending, to_request, found, entry, frozenset(cleaning))
+    effects |= {id: State.RUNNING for id in matches - locked.keys() if states[id] in ACTIVE}
+    changed = {id: state for id, state in effects.items() if state is not None}
+    if force:
+        _give_up(conn, db, sorted(changed.keys() & locked.keys()))
+    ending = [id for id, state in changed.items() if state is State.CANCELLED]
+    deferred = [locked[id] for id, state in changed.items() if state is State.PENDING]
+    pending = [row.id for row in deferred if row.state == State.PENDING]
+    if _end(conn, db, ending) + endings.defer(conn, db, pending, ErrorCategory.CANCELLED) < len(ending) + len(pending):
+        # In autocommit mode the row locks were released before the UPDATE, so some jobs may have changed.
+        for id, row in _rows(conn, db, [*ending, *pending]).items():
+            if row.state != State.CANCELLED and row.compensation != Compensation.RUNNING:
+                del changed[id]
+                changed |= {id: State.RUNNING} if row.state in ACTIVE else {}
+    conflicts = _reopen(conn, db, [row for row in deferred if row.state != State.PENDING])
+    changed = {id: state for id, state in changed.items() if id not in conflicts}
+    remember(conn, db, [id for id, state in changed.items() if state is State.CANCELLED])
+    if to_request := sorted(id for id, state in changed.items() if state is State.RUNNING):
+        db.dialect.note_cancels(conn, db, to_request, audit.by)
+    if changed:
+        entry = note_more(conn, db, Action.CANCEL, audit.forced(force), entry, len(changed))
+    return CancelResult(changed, entry, conflicts)
 
 
-def _locked(conn: Connection, db: Database, ids: set[int]) -> Sequence[Any]:
-    """Lock the jobs with SKIP LOCKED, and return their rows."""
-    if not ids:
-        return []
-    lock = f"{db.dialect.select_jobs('id, state, cleanup', sorted(ids))} ORDER BY id {db.dialect.skip_locked()}"
-    return fetch(conn, uncached(lock))
+def _give_up(conn: Connection, db: Database, ids: Sequence[int]) -> None:
+    """Let locked jobs end, whatever is outstanding."""
+    if ids:
+        statement = db.dialect.update_jobs(f"compensation = '{Compensation.DROPPED}'", ids)
+        conn.execute(uncached(f"{statement} AND {endings.MAY_NOT_END}"))
+        for feature in db.features:
+            feature.give_up(conn, db, ids)
 
 
 def _end(conn: Connection, db: Database, ids: Sequence[int]) -> int:
-    """Cancel records that this transaction has locked. Return how many changed."""
+    """Cancel jobs that this transaction has locked. Return how many changed."""
+    if not ids:
+        return 0
     # The clock is read after the locks are held (L2).
     change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
-    return conn.execute(uncached(db.dialect.update_jobs(change, ids, "pending")), db.now_params()).rowcount
+    statement = db.dialect.update_jobs(change, sorted(ids), State.PENDING, *DEAD_LETTERS)
+    return conn.execute(uncached(f"{statement} AND ({endings.MAY_NOT_END}) IS NOT TRUE"), db.now_params()).rowcount
+
+
+def _reopen(conn: Connection, db: Database, rows: Sequence[Any]) -> Mapping[int, int]:
+    """Make locked dead or blocked jobs pending with a deferred end. Return those whose key another job has."""
+    if not rows:
+        return {}
+    requeue = Requeue(db, endings.deferral(db, ErrorCategory.CANCELLED), {}, dry_run=False)
+    return requeue.run(conn, [ChosenJob(row.id, (row.job,), row.key) for row in rows]).conflicts

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.cleanup import REASONS, Cleanup, starts
 from rowlock.model.durations import about, in_utc
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.payload.signature_changes import signature_changes
@@ -122,8 +121,6 @@ def explain(
     if record.state is State.PENDING and record.expires_at is not None and record.expires_at > now:
         notes.append(f"it expires at {in_utc(record.expires_at)}")
         answer.facts["expires_at"] = record.expires_at
-    if record.cleanup in REASONS:
-        notes.append(f"its clean-up isn't finished (it began because {REASONS[record.cleanup]})")
     for clause, more in filter(None, (feature.explain(conn, id, record.state) for feature in db.features)):
         notes.append(clause)
         answer.facts.update(more)
@@ -209,12 +206,9 @@ def _pending(
 
 def _exhausted(record: JobRecord) -> _Answer:
     ends = end_of_exhausted(record.max_attempts)
-    outcome = f"mark it as {ends}"
-    if ends is State.DEAD and starts(Cleanup.CRASHED, record.cleanup):
-        ends, outcome = State.PENDING, "start its clean-up"
     facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts, "next": ends.value}
     summary = f"it has used {record.attempt} of {record.max_attempts} attempts"
-    return _Answer(Reason.EXHAUSTED, [summary, f"a worker will soon {outcome}"], facts)
+    return _Answer(Reason.EXHAUSTED, [summary, f"a worker will soon mark it as {ends}"], facts)
 
 
 def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | None:
@@ -284,8 +278,6 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     if asked is not None:
         following = State.CANCELLED
     outcome = f"it becomes {following}{' again' if following is State.PENDING else ''}"
-    if following is not State.PENDING and starts(Cleanup.CANCELLED if asked else Cleanup.CRASHED, record.cleanup):
-        following, outcome = State.PENDING, "its clean-up begins"
     summary = (
         f"{record.claimed_by} held it until {in_utc(record.lease_expires_at)} and didn't renew the lease ({attempt})"
     )
@@ -306,8 +298,9 @@ def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answe
             return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
             of_all = f" of {record.max_attempts}" if record.attempt >= record.max_attempts else ""
-            summary = f"it died{at} after attempt {record.attempt}{of_all}{_error_clause(db, record)}"
-            hint = f"; {db.command_hint('jobs', 'replay', record.id)}, or purge it"
+            after = f" after attempt {record.attempt}{of_all}" if record.attempt else ""
+            summary = f"it died{at}{after}{_error_clause(db, record)}"
+            hint = "" if record.compensation else f"; {db.command_hint('jobs', 'replay', record.id)}, or purge it"
             return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
             remedies, advice = _remedy(record, versions)

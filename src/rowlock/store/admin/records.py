@@ -16,7 +16,7 @@ from rowlock.model.context import headers_of
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
-from rowlock.model.steps import waits_for
+from rowlock.model.steps import Compensation, waits_for
 from rowlock.model.validation import MAX_ID
 from rowlock.store import schema
 from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, WAS_TRIED, among, newest, oldest
@@ -68,8 +68,8 @@ class JobRecord:
     """The job's limit: `name`, or `name:value` if the limit has `per`."""
     expires_at: datetime | None = None
     """The time after which no attempt starts. None if the job never expires."""
-    cleanup: str | None = None
-    """With `cleanup=True`: armed from the first step, cancelled, timed_out or crashed while it cleans up, then done."""
+    compensation: str | None = None
+    """How far the job is with its compensations: outstanding, running, done or dropped. None if it has none."""
     error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     waits_for: str | None = None
@@ -303,4 +303,6 @@ def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
 def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values = {name: as_str(value) for name, value in row._asdict().items()}
     values["state"] = State(values["state"])
+    if values["state"] is State.PENDING and row.compensation == Compensation.RUNNING:
+        wait = wait if wait and wait.startswith("compensation") else "its compensations"
     return JobRecord(**values, error_location=location, waits_for=wait)

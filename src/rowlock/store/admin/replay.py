@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.cleanup import Cleanup
 from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
+from rowlock.store.admin.requeue import DUE_AGAIN, ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.database import Database
 from rowlock.store.dialects.base import fetch
+from rowlock.store.feature import needed
 from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.types import JobVersion, uncached
 
@@ -28,10 +28,7 @@ DEAD_LETTERS = (State.DEAD, State.BLOCKED)
 # while settling uses it to see that its settlement was committed (L1).
 _RESET_ATTEMPTS = "attempt = 0, handed_back = 0, suspicion = 0, expires_at = NULL"
 _FORGET_CANCEL = "error_category = CASE WHEN state = 'cancelled' THEN NULL ELSE error_category END"
-_REARM = (  # a clean-up that was blocked or has failed goes on instead
-    f"cleanup = CASE WHEN cleanup = '{Cleanup.DONE}' OR (state = 'cancelled' AND cleanup IS NOT NULL)"
-    f" THEN '{Cleanup.ARMED}' ELSE cleanup END"
-)
+_OUTSTANDING = "it has outstanding compensations. Finish them with a cancel or a replay, or drop them with force."
 
 
 class RunAgain(Change):
@@ -67,15 +64,32 @@ class Replay(RunAgain):
     done: ClassVar[str] = "replayed"
     states = (*DEAD_LETTERS, State.CANCELLED)
 
-    def __init__(self, db: Database, versions: KnownVersions, *, cancelled: bool = True, restart: bool = False) -> None:
+    def __init__(
+        self,
+        db: Database,
+        versions: KnownVersions,
+        *,
+        cancelled: bool = True,
+        restart: bool = False,
+        force: bool = False,
+    ) -> None:
         super().__init__(db, versions)
         self._restart = restart
+        self.force = force
         if not cancelled:
             self.states = DEAD_LETTERS
 
     @override
+    def why_not(self, row: Any) -> str | None:
+        if why := super().why_not(row):
+            return why
+        if self._restart:
+            return _OUTSTANDING if row.may_not_end and not self.force else None
+        return "its work has been undone or given up. Use restart to do it anew." if row.is_closed else None
+
+    @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        more = f"{_RESET_ATTEMPTS}, {_FORGET_CANCEL}, {'cleanup = NULL' if self._restart else _REARM}"
+        more = f"{DUE_AGAIN}, {_RESET_ATTEMPTS}, {_FORGET_CANCEL}"
         made = Requeue(self.db, more, held, dry_run=dry_run).run(conn, rows)
         if made.ids and not dry_run:
             for feature in self.db.features:
@@ -91,12 +105,26 @@ class Purge(Change):
     states = DEAD_LETTERS
     takes_keys: ClassVar[bool] = False
 
+    def __init__(self, db: Database, *, force: bool = False) -> None:
+        super().__init__(db)
+        self.force = force
+
+    @override
+    def why_not(self, row: Any) -> str | None:
+        return super().why_not(row) or (_OUTSTANDING if row.may_not_end and not self.force else None)
+
+    @override
+    def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
+        return {} if self.force else needed(conn, self.db, ids)
+
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
         ids = [row.id for row in rows]
         if ids and not dry_run:
             dialect = self.db.dialect
             still = dialect.is_still(*DEAD_LETTERS)
+            for feature in self.db.features if self.force else ():
+                feature.give_up(conn, self.db, ids)
             for feature in self.db.features:
                 feature.before_delete(conn, self.db, ids)
             conn.execute(uncached(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))

@@ -16,6 +16,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.model.settlement import State
 from rowlock.store.db import SqlContext, database_now, savepoint
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
+from rowlock.store.jobs.endings import IS_DEFERRED
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.types import UNPARK, Found, uncached
@@ -36,11 +37,8 @@ UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
 
 _PENDING = f"state = 'pending', finished_at = NULL, lease_expires_at = NULL, {UNPARK}"
-_RUN_AT = "run_at = CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
-"""The new `run_at`: now, except that a cancelled job keeps a future `run_at`.
-
-Like `more`, it must precede `state` in the SET clause, because MySQL evaluates assignments in order.
-"""
+DUE_AGAIN = f"run_at = CASE WHEN (state = 'cancelled' OR {IS_DEFERRED}) AND run_at > :now THEN run_at ELSE :now END"
+"""The SET clause of a replay's `run_at`: now, unless the job is cancelled or its end is deferred."""
 
 
 class Requeued(NamedTuple):
@@ -72,7 +70,10 @@ def held_outside(db: SqlContext, rows: Sequence[ChosenJob]) -> Operation[Holders
 
 
 class Requeue:
-    """An update that makes jobs pending again, skipping key conflicts. `more` has extra SET assignments."""
+    """An update that makes jobs pending again, skipping key conflicts.
+
+    `more` has the other SET assignments, with one for `run_at`. They come first, because MySQL evaluates them in order.
+    """
 
     def __init__(self, db: SqlContext, more: str, held: Holders, *, dry_run: bool) -> None:
         self._db = db
@@ -121,7 +122,7 @@ class Requeue:
     def _update(self, conn: Connection, rows: Sequence[ChosenJob]) -> bool:
         """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""
         dialect = self._db.dialect
-        change = f"{_RUN_AT}, {self._more}, {_PENDING}"
+        change = f"{self._more}, {_PENDING}"
         statement = dialect.update_jobs(change, [row.id for row in rows], State.BLOCKED, State.DEAD, State.CANCELLED)
         try:
             with savepoint(conn, self._db):

@@ -37,6 +37,8 @@ class RunNow(Change):
 
     @override
     def why_not(self, row: Any) -> str | None:
+        if row.state == State.PENDING and row.is_deferred:
+            return "it is ending, so its handler doesn't run again."
         if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
             explain = self.db.command_hint("jobs", "explain", row.id)
             return f"it is already due. {explain} shows what it is waiting for."

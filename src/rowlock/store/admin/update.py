@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
@@ -37,6 +37,10 @@ class Update(Change):
     run_at: datetime | None = None
     delay_ms: int | None = None
     priority: int | None = None
+
+    @override
+    def why_not(self, row: Any) -> str | None:
+        return super().why_not(row) or ("it is ending, so its handler doesn't run again." if row.is_deferred else None)
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:

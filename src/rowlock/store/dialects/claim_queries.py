@@ -140,7 +140,6 @@ def claimed_from(row: Any, source: Source, *, token: str, waited: float, leased_
         waited=waited,
         suspect=row.suspicion,
         leased_at=leased_at,
-        cleanup=row.cleanup,
     )
 
 

@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.cleanup import Cleanup, starts
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, save
-from rowlock.store.jobs import cleanups
+from rowlock.store.jobs import endings
 from rowlock.store.types import RUNNING_TOKEN, MovedJob, uncached
 
 PAGE = 200
@@ -64,8 +63,8 @@ def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
 def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> CancelledPage:
     """Apply and delete one page of cancel requests, for jobs that no worker owns. Locked rows are skipped.
 
-    A job that succeeded, or whose handler returned `Dead`, keeps its state. The others become cancelled, or begin
-    their clean-up.
+    A job that succeeded, or whose handler returned `Dead`, keeps its state. So does one that waits for a
+    person. The others become cancelled, or their end is deferred.
     """
     page = fetch(
         conn, uncached(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
@@ -89,22 +88,26 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
     if not (ids := lock_requests(conn, db, loose)):
         return []
     # Lock the jobs too, so that they can't be replayed meanwhile.
-    columns = f"id, job, queue, attempt, state, error_category, cleanup, {RUNNING_TOKEN} AS token"
+    columns = (
+        f"id, job, queue, attempt, state, error_category, {RUNNING_TOKEN} AS token,"
+        f" {endings.IS_DEFERRED} AS is_deferred, {endings.IS_CLOSED} AS is_closed"
+    )
     jobs = f"{db.dialect.select_jobs(columns, ids)} AND NOT {_held(db)} {db.dialect.skip_locked()}"
     rows = fetch(conn, uncached(jobs), db.now_params())
-    stopped = [row for row in rows if not _complete(row)]
+    owing = endings.may_not_end(conn, db, [row.id for row in rows])
+    stopped = [row for row in rows if not _keeps_state(row, may_end=row.id not in owing)]
     save(conn, db, [row.id for row in stopped if row.state == State.RUNNING], LOST)
-    cleaning = [row.id for row in stopped if row.state != State.BLOCKED and starts(Cleanup.CANCELLED, row.cleanup)]
-    ending = [row for row in stopped if row.id not in cleaning]
+    deferred = [row.id for row in stopped if row.id in owing]
+    ending = [row for row in stopped if row.id not in owing]
     # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the token
     # of a settled job, and clear that of a running one (L1).
     clear = "token = CASE WHEN state = 'running' THEN NULL ELSE token END"
     if ending:
         change = f"{clear}, {AS_CANCELLED.format(now=db.dialect.now(db))}"
         conn.execute(uncached(db.dialect.update_jobs(change, [row.id for row in ending])), db.now_params())
-    if cleaning:
-        conn.execute(uncached(db.dialect.update_jobs(f"{clear}, state = 'pending', lease_expires_at = NULL", cleaning)))
-        cleanups.start(conn, db, cleaning, Cleanup.CANCELLED)
+    if deferred:
+        conn.execute(uncached(db.dialect.update_jobs(f"{clear}, state = 'pending', lease_expires_at = NULL", deferred)))
+        endings.defer(conn, db, deferred, ErrorCategory.CANCELLED)
     forget(conn, db, {row.id for row in rows} | (set(ids) - there))
     state, category = State.CANCELLED, ErrorCategory.CANCELLED
     return [MovedJob(row.id, row.job, row.queue, row.attempt, state, category, row.token) for row in ending]
@@ -114,7 +117,9 @@ def _held(db: SqlContext) -> str:
     return f"({db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.scan_now(db)})"
 
 
-def _complete(row: Any) -> bool:
-    if row.state == State.DEAD:  # as a cancelled job, it would seem to have had its clean-up
-        return row.error_category == ErrorCategory.REJECTED or row.cleanup is not None
-    return row.state in {State.SUCCEEDED, State.CANCELLED}
+def _keeps_state(row: Any, *, may_end: bool) -> bool:
+    if row.state in {State.PENDING, State.RUNNING}:
+        return bool(row.is_deferred)
+    if row.state == State.DEAD and (row.error_category == ErrorCategory.REJECTED or row.is_closed):
+        return True
+    return not may_end or row.state in {State.SUCCEEDED, State.CANCELLED}

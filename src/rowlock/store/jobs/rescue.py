@@ -8,7 +8,6 @@ from typing import Any
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.cleanup import Cleanup, starts
 from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.suspects import Suspicion, suspicion
@@ -16,7 +15,7 @@ from rowlock.store import schema
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, lost_before, save
-from rowlock.store.jobs import cleanups
+from rowlock.store.jobs import endings
 from rowlock.store.jobs.cancel_requests import any_request
 from rowlock.store.probes import Probe
 from rowlock.store.types import RUNNING_TOKEN, MovedJob, uncached
@@ -50,7 +49,7 @@ def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool 
             groups = _by_suspicion(conn, back) if crashed else {Suspicion.NONE: back}
             save(conn, db, [row.id for row in rows], LOST)  # before the token is cleared
             moved = [job for level, some in groups.items() for job in _move(conn, db, some, State.PENDING, None, level)]
-            moved += _give_up(conn, db, dead, Suspicion.ISOLATED if crashed else Suspicion.NONE)
+            moved += _give_up(conn, db, dead)
         if moved:
             return moved
     return []
@@ -89,7 +88,7 @@ def fail_exhausted(conn: Connection, db: SqlContext, limit: int = 200) -> list[M
             invalid = [row for row in rows if end_of_exhausted(row.max_attempts) is State.BLOCKED]
             dead = [row for row in rows if row not in invalid]
             moved = _move(conn, db, invalid, State.BLOCKED, ErrorCategory.INVALID_POLICY)
-            moved += _give_up(conn, db, dead, Suspicion.NONE)
+            moved += _give_up(conn, db, dead)
         if moved:
             return moved
     return []
@@ -108,17 +107,17 @@ def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iter
 
 
 def _lock(conn: Connection, db: SqlContext, ids: list[int], condition: str) -> list[Any]:
-    jobs = db.dialect.select_jobs(f"id, job, queue, attempt, max_attempts, cleanup, {RUNNING_TOKEN} AS token", ids)
+    jobs = db.dialect.select_jobs(f"id, job, queue, attempt, max_attempts, {RUNNING_TOKEN} AS token", ids)
     statement = uncached(f"{jobs} AND {condition} {db.dialect.skip_locked()}")
     return list(conn.execute(statement, db.now_params()).all())
 
 
-def _give_up(conn: Connection, db: SqlContext, rows: list[Any], level: Suspicion) -> list[MovedJob]:
-    """Mark locked jobs without attempts left as dead, or start their clean-up with this suspicion."""
-    cleaning = [row for row in rows if starts(Cleanup.CRASHED, row.cleanup)]
-    moved = _move(conn, db, cleaning, State.PENDING, None, level)
-    cleanups.start(conn, db, [row.id for row in cleaning], Cleanup.CRASHED)
-    dead = [row for row in rows if not starts(Cleanup.CRASHED, row.cleanup)]
+def _give_up(conn: Connection, db: SqlContext, rows: list[Any]) -> list[MovedJob]:
+    """Mark locked jobs without attempts left as dead, or defer their end."""
+    owing = endings.may_not_end(conn, db, [row.id for row in rows])
+    moved = _move(conn, db, [row for row in rows if row.id in owing], State.PENDING, None)
+    endings.defer(conn, db, owing, ErrorCategory.ATTEMPTS_EXHAUSTED)
+    dead = [row for row in rows if row.id not in owing]
     return moved + _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
 
 

@@ -16,15 +16,14 @@ import msgspec
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.model.cleanup import Cleanup
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store import attachments, schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled
 from rowlock.store.feature import Attached
-from rowlock.store.jobs import cleanups
-from rowlock.store.jobs.cancel_requests import cancel_requested, forget, lock_requests
+from rowlock.store.jobs import endings
+from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.renew import valid_leases
 from rowlock.store.types import FencedUpdate, SettleResult, uncached
 
@@ -37,19 +36,21 @@ def settle(
     Set `repeated` when retrying after a lost response. A job that has this token but is no longer running then counts
     as settled by the earlier try.
     """
-    written, cancelled = settlements, set[int]()
-    # Cancel requests only affect unfinished work, so skip the query if every attempt succeeded.
-    if unfinished := [s for s in settlements if s.state is not State.SUCCEEDED and not _is_decided(s)]:
-        cancelled = _cancelled(conn, db, [s.id for s in unfinished])
-        written = [_as_cancelled(s) if s.id in cancelled else s for s in settlements]
-    if cleaning := _start_cleanups(conn, db, [s for s in written if s.cleanup and s.next_cleanup], wait=wait):
-        written = [s for s in written if s.id not in cleaning]
+    cancelled, deferred, written = set[int](), dict[int, bool](), settlements
+    # Cancel requests only affect unfinished work, so skip the queries if every attempt succeeded.
+    if unfinished := [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]:
+        asked = _cancelled(conn, db, [s.id for s in unfinished if not _is_decided(s)])
+        owing = endings.may_not_end(conn, db, [s.id for s in unfinished if s.id in asked or s.gives_up])
+        written = [_final(s, is_asked=s.id in asked, may_end=s.id not in owing) for s in settlements]
+        cancelled = {s.id for s in written if s.id in asked and s.state is State.CANCELLED}
+        deferred = {s.id: _defer(conn, db, s, wait=wait) for s in written if s.id in owing and not s.abandoned}
+        written = [s for s in written if s.id not in deferred]
     done = _write(conn, db, written, wait=wait)
     if len(done) == len(settlements) and not cancelled:
         return [SettleResult.SETTLED] * len(settlements)
-    done |= {id_ for id_, is_held in cleaning.items() if is_held}
+    done |= {id_ for id_, is_held in deferred.items() if is_held}
     results = _explain(conn, db, settlements, done, cancelled, repeated=repeated)
-    return [SettleResult.CLEANUP if cleaning.get(s.id) else each for s, each in zip(settlements, results, strict=True)]
+    return [SettleResult.DEFERRED if deferred.get(s.id) else each for s, each in zip(settlements, results, strict=True)]
 
 
 def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
@@ -76,27 +77,22 @@ def _is_decided(settlement: Settlement) -> bool:
     return settlement.state is State.CANCELLED or settlement.category == ErrorCategory.REJECTED
 
 
-def _as_cancelled(s: Settlement) -> Settlement:
-    category = ErrorCategory.CANCELLED
-    return Settlement(
-        s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=category, cleanup=s.cleanup
-    )
+def _final(s: Settlement, *, is_asked: bool, may_end: bool) -> Settlement:
+    """Return the settlement to write, given whether the job has a cancel request."""
+    if s.abandoned and not may_end:  # nothing may be undone beside the handler, so a person has to decide
+        dead = Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.TIMED_OUT, abandoned=True)
+        return dead if s.state is State.CANCELLED else s
+    if not is_asked or (s.state is State.SUCCEEDED and may_end):
+        return s
+    return Settlement(s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=ErrorCategory.CANCELLED)
 
 
-def _start_cleanups(conn: Connection, db: SqlContext, endings: Sequence[Settlement], *, wait: bool) -> dict[int, bool]:
-    """Settle those jobs for a clean-up that have begun a step. Return for each of them whether it was still held."""
-    started: dict[int, bool] = {}
-    stored = cleanups.stored(conn, db, [s.id for s in endings])
-    for s in endings:
-        if stored.get(s.id) is None or (reason := s.next_cleanup) is None:
-            continue
-        with db.transaction(conn):
-            started[s.id] = bool(_write(conn, db, [msgspec.structs.replace(s, state=State.PENDING)], wait=wait))
-            if started[s.id]:
-                cleanups.start(conn, db, [s.id], reason)
-                if reason is Cleanup.CANCELLED:  # a request that is locked belongs to a second cancel
-                    forget(conn, db, lock_requests(conn, db, [s.id]))
-    return started
+def _defer(conn: Connection, db: SqlContext, ending: Settlement, *, wait: bool) -> bool:
+    """Write a settlement, but defer the job's end. Return whether the job was still held."""
+    with db.transaction(conn):
+        if is_held := bool(_write(conn, db, [msgspec.structs.replace(ending, state=State.PENDING)], wait=wait)):
+            endings.defer(conn, db, [ending.id])
+    return is_held
 
 
 def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, wait: bool) -> set[int]:
@@ -176,7 +172,6 @@ class _Kind(NamedTuple):
     delay: bool
     has_attachment: bool
     drops_arguments: bool
-    ends_cleanup: bool
 
     @property
     def inserts_row(self) -> bool:
@@ -196,7 +191,6 @@ def _kind(settlement: Settlement) -> _Kind:
         s.delay_ms is not None,
         s.attachment is not None,
         s.drops_arguments,
-        s.cleanup == Cleanup.DONE,
     )
 
 
@@ -213,8 +207,8 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
         parts.append("error_category = NULL, error_class = NULL, error_summary = NULL")
     if kind.drops_arguments:
         parts.append("payload = ''")
-    if kind.ends_cleanup:
-        parts.append(f"cleanup = '{Cleanup.DONE}'")
+    if kind.state is State.SUCCEEDED:
+        parts.append(endings.ON_SUCCESS)
     if kind.refund:
         parts.append(_refund(kind))
     if kind.state is not State.PENDING:
@@ -251,8 +245,8 @@ def _explain(
     results: list[SettleResult] = []
     for settlement in settlements:
         id_ = settlement.id
-        if own.get(id_) == State.PENDING and settlement.next_cleanup:
-            results.append(SettleResult.CLEANUP)
+        if own.get(id_) == State.PENDING and settlement.state is not State.PENDING:
+            results.append(SettleResult.DEFERRED)
         elif id_ in done or id_ in own:
             turned = id_ in cancelled if id_ in done else own[id_] == State.CANCELLED
             results.append(SettleResult.CANCELLED if turned and not _is_decided(settlement) else SettleResult.SETTLED)

@@ -13,6 +13,8 @@ from functools import partial
 from subprocess import CalledProcessError
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
+
 from rowlock.model.context import Context, ProcessContext, StopReason
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Ack, Dead, Drop
@@ -37,7 +39,7 @@ from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.attempts import middleware, reports
 from rowlock.worker.attempts.deadline import Deadline
 from rowlock.worker.attempts.handler import HandlerSpec, NotReceivedError, decode
-from rowlock.worker.attempts.running_job import RunningJob
+from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked
@@ -87,6 +89,8 @@ class Attempt:
     """Whether the handler outlived its grace period. The timeout is then already reported."""
     steps: AttemptSteps | None = None
     """None until the handler takes its first step."""
+    facts: frozenset[Fact] = frozenset()
+    """What the handler's steps have reported for its settlement."""
 
     # The following attributes are for transactional handlers. See `transactional.py`.
     transaction: HandlerTransaction | None = None
@@ -107,6 +111,7 @@ class Attempt:
     _on_stop: Callable[[StopReason | None], None] | None = None
     _stray: BaseException | None = None
     """SystemExit or KeyboardInterrupt from a task that the handler started."""
+    _thread: threading.Thread | None = None
     _context: Context | None = None
     _timer: asyncio.TimerHandle | None = None
 
@@ -201,6 +206,7 @@ class Attempt:
         try:
             current.set(self)
             sockets.user.set(self)
+            self._thread = threading.current_thread()
             if resources.middleware:
                 value = middleware.call(self._handle, resources.middleware, self.context(), lambda: resources.loop)
             else:
@@ -318,7 +324,7 @@ class Attempt:
     def _on_overrun(self) -> None:
         """Handle a handler that outlived its grace period. Its slot stays taken until it exits.
 
-        If a retry or a clean-up follows, the worker keeps its claim, so that neither runs beside the handler.
+        If a retry follows, or the job may not end, the worker keeps its claim, so that nothing runs beside the handler.
         """
         if self.closed or self.ended is not None:
             return
@@ -326,13 +332,16 @@ class Attempt:
         self._cut_off()
         timeout = reports.timeout_error(self.record, None, killed=self._remote is not None)
         self._report(timeout, TimedOut(), still_runs=True)
-        if all(self.owner.is_final(part, Cancelled() if self.cancelled else TimedOut()) for part in self.parts):
+        if self._ends_at_once(Cancelled() if self.cancelled else TimedOut()):
             self.stop_waiting()
         else:
             wait_s = MAX_TIMEOUTS * self.deadline.timeout_s
             self.deadline.keep_renewing(wait_s)
             self._timer = self.owner.resources.loop.call_later(wait_s, partial(self.stop_waiting, abandoned=True))
         self.owner.overran(self)
+
+    def _ends_at_once(self, end: End) -> bool:
+        return Fact.MAY_NOT_END not in self.facts and all(self.owner.is_final(part, end) for part in self.parts)
 
     def stop_waiting(self, *, abandoned: bool = False) -> None:
         """Settle the attempt if its handler outlived its grace period, and still runs."""
@@ -369,7 +378,7 @@ class Attempt:
         self.cancelled = True
         if self.stop is None and not self.closed and self.ended is None:
             self.request_stop(StopReason.CANCELLED)
-        if self.overran and self.owner.is_final(self, Cancelled()):
+        if self.overran and self._ends_at_once(Cancelled()):
             self.stop_waiting()
 
     def postpone(self) -> None:
@@ -436,16 +445,31 @@ class Attempt:
         with _state_lock:  # a handler can take its first steps on several threads
             if self.steps is None:
                 handlers: Any = self.owner.hooks.handlers  # None only for queue tables, which refuse steps
+                db, origin = self.owner.db, self.task or self._thread
                 running = RunningJob(
-                    self.owner.db, self.record, context, handlers, self.join, self.on_checkpoint, self._restart_timeout
+                    db, self.record, context, handlers, origin, self.join, self.report, self._restart_timeout
                 )
                 self.steps = self.spec.open_steps(running)
             return self.steps
 
-    def on_checkpoint(self) -> None:
-        """Count attempts and the timeout from now, because a step was saved. Thread-safe."""
-        self.record = self.record._replace(attempt=1)
-        self._restart_timeout()
+    def report(self, fact: Fact) -> None:
+        """Note a fact about the handler's steps. Attempts and the timeout count from a checkpoint. Thread-safe."""
+        if fact is Fact.CHECKPOINT:
+            self.record = self.record._replace(attempt=1)
+            self._restart_timeout()
+        else:
+            with _state_lock:
+                self.facts |= {fact}
+
+    def with_facts(self, settlement: Settlement) -> Settlement:
+        """Return the settlement with what the store needs to know, if the job may not end."""
+        return msgspec.structs.replace(
+            settlement,
+            step_failed=Fact.STEP_FAILED in self.facts,
+            # A handler can return early because of a cancel, even before its first step.
+            yields_to_cancel=self.cancelled or Fact.MAY_NOT_END in self.facts,
+            abandoned=self.begun is not None and self.ended is None,
+        )
 
     def _restart_timeout(self) -> None:
         if self.state is AttemptState.OPEN and self.deadline.left_s > 0:  # a late step doesn't undo the timeout
@@ -578,7 +602,8 @@ class Attempt:
     def _report(self, error: BaseException, end: End, *, still_runs: bool = False) -> None:
         for part in self.parts:
             if not self.cancelled and self.owner.is_final(part, end):
-                part.cause = Cause(error, logged=part is self)  # the rows of a batch are logged when they are settled
+                # The rows of a batch are logged when they are settled, and so is a job that may not end.
+                part.cause = Cause(error, logged=part is self and Fact.MAY_NOT_END not in self.facts)
         reports.log_failed(self.owner.db, self.record, error, dead=self.cause.logged, still_runs=still_runs)
         reports.call_failure_hooks(self.owner.db, self.owner.resources, error, self.context)
 
@@ -606,7 +631,7 @@ class Owner(Protocol):
         ...
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
-        """Return whether the outcome `end` would end the record, without a retry or a clean-up."""
+        """Return whether the outcome `end` would end the record, without a retry."""
         ...
 
     def end(self, attempt: Attempt, end: End) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import itertools
 import weakref
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
@@ -52,9 +51,6 @@ class TaskOwner(Protocol):
 
 
 current: contextvars.ContextVar[TaskOwner | None] = contextvars.ContextVar("rowlock_attempt", default=None)
-task_numbers = itertools.count(1)
-lineage: contextvars.ContextVar[tuple[int, ...]] = contextvars.ContextVar("rowlock_lineage", default=(0,))
-"""The tasks from the handler's own (0) down to the current one, numbered in the order of their creation."""
 
 
 def current_context() -> Context | None:
@@ -79,8 +75,7 @@ class StrayExit(Exception):  # noqa: N818 - named after SystemExit
     """Wraps a SystemExit or KeyboardInterrupt from a task that a handler started. `__cause__` is the original."""
 
 
-async def _contained(coro: Coroutine[Any, Any, Any], attempt: TaskOwner, number: int) -> Any:
-    lineage.set((*lineage.get(), number))
+async def _contained(coro: Coroutine[Any, Any, Any], attempt: TaskOwner) -> Any:
     try:
         return await coro
     except (SystemExit, KeyboardInterrupt) as error:
@@ -117,7 +112,7 @@ class _Factory:
         context: contextvars.Context | None = options.get("context")
         attempt = current.get() if context is None else context.get(current)
         if attempt is not None and asyncio.iscoroutine(coro):
-            coro = _contained(coro, attempt, next(task_numbers))
+            coro = _contained(coro, attempt)
         if self._previous is not None:
             return self._previous(loop, coro, **options)
         return asyncio.Task(coro, loop=loop, **options)

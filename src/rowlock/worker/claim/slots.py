@@ -245,18 +245,17 @@ class Slots:
 
     def settlement(self, attempt: Attempt, end: End) -> Settlement:
         """Return the settlement for an attempt that ended with `end`."""
-        return self.registry.decide(end, attempt.record, self.resources.jitter())
+        return attempt.with_facts(self.registry.decide(end, attempt.record, self.resources.jitter()))
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
-        """Return whether the outcome `end` would end the record, without a retry or a clean-up."""
-        settlement = self.registry.decide(end, attempt.record, 0.0)
-        return settlement.state in {State.DEAD, State.CANCELLED} and settlement.next_cleanup is None
+        """Return whether the outcome `end` would end the record, without a retry."""
+        return self.registry.decide(end, attempt.record, 0.0).state in {State.DEAD, State.CANCELLED}
 
     def end(self, attempt: Attempt, end: End) -> None:
         """Pass the attempt's final outcome to the settler."""
         self.open -= 1
         is_plain = isinstance(end, Returned) and end.value is None and attempt.spec.has_plain_success
-        if is_plain and attempt.record.cleanup is None:  # the common case
+        if is_plain and not (attempt.facts or attempt.cancelled):  # the common case
             self.settler.add(attempt, success(attempt.id, attempt.token))
         else:
             self.settler.add(attempt, self.settlement(attempt, end))
@@ -283,8 +282,8 @@ class Slots:
         outcome, state = settlement.outcome, settlement.state
         if result is SettleResult.CANCELLED:
             outcome, state = "cancelled", State.CANCELLED
-        elif result is SettleResult.CLEANUP:
-            outcome, state = "interrupted" if state is State.CANCELLED else outcome, State.PENDING
+        elif result is SettleResult.DEFERRED:
+            outcome, state = outcome if state is State.DEAD else "interrupted", State.PENDING
         attempt.series.count_settled(outcome, has_error=settlement.error_class is not None)
         for hook in self.hooks.after_settlement:
             hook(attempt.record)

@@ -36,11 +36,11 @@ from rowlock.worker import this_process
 from rowlock.worker.app_reference import AppReference
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, middleware
-from rowlock.worker.attempts.running_job import RunningJob
+from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
 from rowlock.worker.handler_processes.interrupt import soft_timeout
-from rowlock.worker.handler_processes.messages import Call, Checkpointed, Ended, Flush, Logged, Ping, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.this_process import memory_mb
 
 GUARD_S = 2.0
@@ -109,7 +109,7 @@ class Handlers:
         assert context is not None
         context._connect(lambda attachment: self._forward(context, attachment))  # noqa: SLF001
         record = call.record
-        here = _ProcessAttempt(app, job, record, context, lambda: self._forward(context, Checkpointed()))
+        here = _ProcessAttempt(app, job, record, context, partial(self._forward, context))
         current.set(here)
         job._knows(record.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
         value = job._decode(record.fingerprint, record.payload)
@@ -122,7 +122,7 @@ class Handlers:
         if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 
-    def _forward(self, context: Context, message: Attachment | Checkpointed) -> None:
+    def _forward(self, context: Context, message: Attachment | Fact) -> None:
         if context is self._context:  # ignore threads left over from an earlier handler
             self._send(message)
 
@@ -158,14 +158,14 @@ class _ProcessAttempt:
     steps: AttemptSteps | None = None
 
     def __init__(
-        self, app: AppView, job: Job[Any, Any], record: Claimed, context: Context, on_checkpoint: Callable[[], None]
+        self, app: AppView, job: Job[Any, Any], record: Claimed, context: Context, tell_worker: Callable[[Fact], None]
     ) -> None:
         self.record = record
         self.database = context.database
         self._app = app
         self._job = job
         self._context = context
-        self._tell_worker = on_checkpoint
+        self._tell_worker = tell_worker
         self.restart_soft_timeout: Callable[[], None] = lambda: None
         self._opening = threading.Lock()
         context._allow_steps(self._open_steps)  # noqa: SLF001
@@ -181,7 +181,9 @@ class _ProcessAttempt:
             if self.steps is None:
                 db = self._app.databases[self.database]
                 handlers = db.per_process(_one_connection)
-                running = RunningJob(db, self.record, context, handlers, self._join, self._on_checkpoint)
+                running = RunningJob(
+                    db, self.record, context, handlers, threading.main_thread(), self._join, self._report
+                )
                 self.steps = self._job._open_steps(running)
             return self.steps
 
@@ -189,11 +191,12 @@ class _ProcessAttempt:
         self.transaction = transaction
         self._context._join(transaction)  # noqa: SLF001
 
-    def _on_checkpoint(self) -> None:
-        now = self._app.databases[self.database].clock.host_now()
-        self._context._restart(1, now + timedelta(milliseconds=self.record.timeout_ms))  # noqa: SLF001
-        self.restart_soft_timeout()
-        self._tell_worker()
+    def _report(self, fact: Fact) -> None:
+        if fact is Fact.CHECKPOINT:
+            now = self._app.databases[self.database].clock.host_now()
+            self._context._restart(1, now + timedelta(milliseconds=self.record.timeout_ms))  # noqa: SLF001
+            self.restart_soft_timeout()
+        self._tell_worker(fact)
 
 
 _one_connection = partial(handler_pool.Handlers, size=1)

@@ -63,10 +63,6 @@ class Flush(NamedTuple):
     """Run the `atexit` functions, because the process is about to be killed. The answer is an `Ended`."""
 
 
-class Checkpointed(NamedTuple):
-    """The handler has saved a step, so its timeout starts again."""
-
-
 class Logged(NamedTuple):
     """A log record from a handler process that has no logging configuration."""
 

@@ -20,12 +20,12 @@ from rowlock.model.payload.fingerprint import without_marks
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.attempts.middleware import name_of
+from rowlock.worker.attempts.running_job import Fact
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_tree
 from rowlock.worker.handler_processes.messages import (
     Call,
-    Checkpointed,
     Ended,
     Flush,
     Logged,
@@ -167,8 +167,8 @@ class HandlerProcess:
                         return ended
                     case Attachment() as attachment if attempt is not None:
                         attempt.context()._attach(attachment)  # noqa: SLF001
-                    case Checkpointed() if attempt is not None:
-                        attempt.on_checkpoint()
+                    case Fact() as fact if attempt is not None:
+                        attempt.report(fact)
                     case Logged() as logged:
                         logged.write()
                     case _:

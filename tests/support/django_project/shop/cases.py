@@ -96,13 +96,27 @@ class Tasks(TestCase):  # contract: G1
         by_key.signal(tasks.approval, True)
         assert finished(result).return_value == by_key.published(tasks.votes) == [True, False, True]
 
-    def test_cleanup(self):  # contract: U19
+    def test_compensations(self):  # contract: U20
         ids = [int(each.enqueue().id) for each in (tasks.reserve, tasks.areserve)]
+        with suppress(Exception):
+            drain()
+        with transaction.atomic():
+            assert app.jobs.cancel(ids[0]) == "pending"
         drain()
-        assert [app.jobs.cancel(id) for id in ids] == ["pending"] * 2
+        assert [app.jobs.get(id).state for id in ids] == ["cancelled", "dead"]
+        assert sorted(texts()) == ["released", "released async", "reserved 1"]
+
+    def test_changed_code(self):  # contract: U12, U24
+        ids = [int(tasks.renamed.enqueue().id)]
         drain()
-        assert [app.jobs.get(id).state for id in ids] == ["cancelled"] * 2
-        assert sorted(texts()) == ["released", "released True"]
+        ids.append(int(tasks.forgetful.enqueue().id))
+        advance(days=2)
+        with mock.patch.object(tasks, "changed", [True]), suppress(Exception):
+            drain()
+        assert ([app.jobs.get(id).error_class for id in ids], texts()) == (
+            ["rowlock.errors.StepError"] * 2,
+            ["charged"],
+        )
 
     def test_invalid_calls(self):
         for call in (tasks.write.enqueue, lambda: tasks.write.enqueue(object()), lambda: tasks.write.using(kye=1)):

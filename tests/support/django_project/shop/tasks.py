@@ -10,7 +10,6 @@ from pathlib import Path
 
 from asgiref.sync import sync_to_async
 from django.db import IntegrityError, transaction
-from django.utils import timezone
 
 import rowlock
 from rowlock import Retry
@@ -219,23 +218,40 @@ def vote(topic, so_far=()):
     return so_far
 
 
-@task(cleanup=True)
+@task
 def reserve():
     ctx = rowlock.current_context()
-    year = ctx.step("now", timezone.now).year
-    try:
-        ctx.sleep("rest", "1d")
-    finally:
-        ctx.transaction("release", lambda: Note.objects.create(text=f"released {year > 2000}").pk)
+    ctx.add_compensation("release", write.prepare("released"))
+    ctx.transaction("reserve", lambda: Note.objects.create(text=f"reserved {ctx.run_number}").pk)
+    ctx.sleep("rest", "1d")
 
 
-@task(cleanup=True)
+@task
 async def areserve():
     ctx = rowlock.current_context()
-    try:
-        await ctx.asleep("rest", "1d")
-    finally:
-        await ctx.astep("release", awrite.acall, "released")
+    await ctx.aadd_compensation("release", awrite.prepare("released async"))
+    await ctx.astep("reserve", write_nothing)
+
+
+async def write_nothing():
+    raise rowlock.Dead("out of stock")
+
+
+changed = []
+
+
+@task
+def renamed():
+    ctx = rowlock.current_context()
+    ctx.step("pay" if changed else "charge", write.call, "charged")
+    ctx.sleep("rest", "1d")
+
+
+@task
+async def forgetful():
+    ctx = rowlock.current_context()
+    if ctx.await_signal("ok", approval, timeout="3d"):
+        await ctx.astep("pay", awrite.acall, "paid")
 
 
 @task

@@ -98,7 +98,7 @@ def _start(ids: str, now: str) -> str:
             {LEASE_MS}
  WHERE t.id = ANY(ARRAY({ids}))
 RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
-          t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited, t.suspicion, t.cleanup,
+          t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited, t.suspicion,
           {IS_CANCELLED} AS cancelled"""
 
 

@@ -46,7 +46,7 @@ UPDATE rowlock_job AS t NOT INDEXED
  WHERE id IN ({", ".join(f":id{n}" for n in range(room))}) AND state = 'pending' AND run_at <= :rl_now
    AND {runnable(":rl_now")}
 RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
-          max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token, suspicion, cleanup,
+          max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token, suspicion,
           {covering_ms} AS covering_ms, id IN (SELECT k.id FROM rowlock_cancel k) AS cancelled"""
 
 

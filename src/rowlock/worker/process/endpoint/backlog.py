@@ -17,6 +17,7 @@ from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
 from rowlock.store.db import with_lock_timeout
+from rowlock.store.jobs import endings
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import describe_error, log, log_failure
@@ -39,6 +40,7 @@ class _Reading(NamedTuple):
 
     counts: list[Count]
     workers: int
+    uncompensated: int
 
 
 class Backlog:
@@ -75,10 +77,14 @@ class Backlog:
         live = {name: readings[name].workers for name in up if name in readings}
         found = [count for each in readings.values() for count in each.counts]
         queues = {queue for name in readings for queue in self._queues.get(name, ())}
+        owing = dict.fromkeys(live, 0)
+        for name, each in readings.items():
+            owing[databases[name].declared_name] += each.uncompensated
         return [
             *metrics_of(found, queues),
             gauge("rowlock_database_up", "Whether the jobs of a database can be counted", "database", up),
             gauge("rowlock_workers", "Worker processes with a recent heartbeat", "database", live),
+            gauge("rowlock_uncompensated_jobs", "Dead or blocked jobs with compensations left", "database", owing),
             *_tenant_metrics([name for name in databases if name not in up], readings),
         ]
 
@@ -110,7 +116,7 @@ class Backlog:
 
 def _read(conn: Connection, db: Database) -> _Reading:
     alive = 0 if db.tenant is not None else sum(each.is_alive for each in workers.list_(conn, db))
-    return _Reading(list(counts(conn, db, STATES)), alive)
+    return _Reading(list(counts(conn, db, STATES)), alive, endings.halted(conn, db)[0])
 
 
 def _tenant_metrics(tenants: Collection[str], readings: Mapping[str, _Reading]) -> list[Metric]:

@@ -1,0 +1,77 @@
+"""Find a forgotten `await`. Otherwise `if ctx.await_signal(…):` would be true, and open the gate that it guards."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from itertools import takewhile
+from typing import Any, NoReturn
+
+from rowlock.errors import StepError
+from rowlock.features.steps.journal import Journal
+
+
+class Awaits:
+    """The async steps of one attempt. Calls may be awaited late, but no step may begin before an earlier wait."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._unawaited: list[_Guarded] = []
+
+    def guard(self, name: str, take: Callable[[], Awaitable[Any]], *, is_call: bool) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that takes a step."""
+
+        async def run() -> Any:
+            earlier = list(takewhile(lambda each: each is not guarded, self._unawaited))
+            self.forget(guarded)
+            if earlier and self._journal.leaving is None:
+                self.refuse(earlier[0])
+            return await take()
+
+        guarded = _Guarded(self, name, run())
+        if not is_call:
+            self._unawaited.append(guarded)
+        return guarded
+
+    def check(self) -> None:
+        """End the attempt if the handler has gone past a wait."""
+        if self._unawaited:
+            self.refuse(self._unawaited[0])
+
+    def forget(self, step: _Guarded) -> None:
+        """Note that a step has been awaited or cancelled."""
+        self._unawaited = [each for each in self._unawaited if each is not step]
+
+    def refuse(self, step: _Guarded) -> NoReturn:
+        """End the attempt, because this step wasn't awaited."""
+        for each in (step, *self._unawaited):
+            each.close()  # or Python would warn of each, too
+        self._journal.leave(StepError(f"Step {step.name!r} was never awaited. Add `await` before its call."))
+
+
+class _Guarded(Coroutine[Any, Any, Any]):
+    """A step's coroutine that can't be tested for truth."""
+
+    def __init__(self, awaits: Awaits, name: str, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._awaits = awaits
+        self.name = name
+        self._coroutine = coroutine
+
+    def __bool__(self) -> bool:
+        return self._awaits.refuse(self)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)  # asyncio and anyio read `cr_frame` and the like
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        self._awaits.forget(self)
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._awaits.forget(self)
+        self._coroutine.close()

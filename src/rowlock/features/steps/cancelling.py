@@ -1,0 +1,141 @@
+"""The statements that pass a job's cancel on to its children, and that stop them before it compensates."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.steps.waking import PAGE, SCAN, make_due, waiting_parents
+from rowlock.model.batches import batch_id
+from rowlock.model.context import headers_of
+from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.steps import Compensation
+from rowlock.store.admin.audit import AuditContext
+from rowlock.store.admin.cancel import ACTIVE, cancel_or_request
+from rowlock.store.admin.records import Filter
+from rowlock.store.database import Database
+from rowlock.store.db import SqlContext
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.endings import IS_CLOSED
+from rowlock.store.types import as_str, uncached
+
+
+class Parent(NamedTuple):
+    """A job, and a batch of its children."""
+
+    id: int
+    batch: int
+
+
+class CancelledPage(NamedTuple):
+    """The result of `cancel_children`."""
+
+    after: int | None
+    """The cursor for the next page, or None if there is none."""
+    is_done: bool
+    """False if there are more children, or if the parent was locked or has been replayed."""
+
+
+def cancelled_parents(conn: Connection, db: SqlContext, after: int) -> tuple[list[Parent], int]:
+    """Check one page of waiting parents. Return the cancelled ones, and the next `after`, which is 0 at the end."""
+    page = f"{waiting_parents(db)} AND s.job_id > :after"
+    bound = text(f"SELECT s.job_id FROM {page} ORDER BY s.job_id LIMIT 1 OFFSET {SCAN - 1}")
+    last: int | None = conn.execute(bound, {"after": after}).scalar()
+    statement = (
+        f"SELECT s.job_id, s.batch FROM {page} {'' if last is None else 'AND s.job_id <= :last'}"
+        " AND s.batch IS NOT NULL AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"
+    )
+    rows = fetch(conn, text(statement), {"after": after, "last": last})
+    return [Parent(row.job_id, row.batch) for row in rows], last or 0
+
+
+_CHILDREN = text(f"""
+SELECT j.id, j.state, j.headers, j.compensation, j.error_category,
+       (SELECT count(*) FROM rowlock_cancel k WHERE k.id = j.id) AS requests
+  FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
+ WHERE m.batch = :batch AND m.job_id > :after AND j.state <> 'succeeded' AND NOT EXISTS (
+       SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch
+        WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL)
+ ORDER BY m.job_id LIMIT {PAGE}""")
+_WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch = :batch")
+
+
+def cancel_children(conn: Connection, db: Database, parent: Parent, after: int) -> CancelledPage:
+    """Cancel one page of the children that a cancelled job has created, unless another batch waits for them."""
+    with db.transaction(conn):
+        lock = db.dialect.select_jobs("id, queue", [parent.id], State.CANCELLED)
+        if not (locked := fetch(conn, uncached(f"{lock} {db.dialect.skip_locked()}"))):
+            return CancelledPage(None, is_done=False)
+        if (following := _cancel_page(conn, db, parent, after).after) is not None:
+            return CancelledPage(following, is_done=False)
+        conn.execute(_WAIT_AGAIN, {"id": parent.id, "batch": parent.batch})
+        make_due(conn, db, {row.id: as_str(row.queue) for row in locked})  # for its replay
+    return CancelledPage(None, is_done=True)
+
+
+class _Page(NamedTuple):
+    ids: list[int]
+    """The parent's own children that haven't succeeded."""
+    after: int | None
+    has_cancelled: bool
+
+
+def _cancel_page(conn: Connection, db: Database, parent: Parent, after: int) -> _Page:
+    rows = fetch(conn, _CHILDREN, {"batch": parent.batch, "after": after})
+    # A job that existed already, with a child's key, has another batch in its headers, or none.
+    own = [row for row in rows if batch_id(headers_of(row.headers)) == parent.batch]
+    states, audit = {row.id: row.state for row in own if _needs_cancel(row)}, AuditContext({"parent": parent.id}, None)
+    has_cancelled = bool(states and cancel_or_request(conn, db, states, audit, None, Filter()).changed)
+    return _Page([row.id for row in own], rows[-1].id if len(rows) == PAGE else None, has_cancelled)
+
+
+def _needs_cancel(child: Any) -> bool:
+    if child.state in ACTIVE:
+        return not child.requests and child.compensation != Compensation.RUNNING
+    # After a timeout, compensations are outstanding only if the handler has never ended. That is for a person.
+    return child.compensation == Compensation.OUTSTANDING and child.error_category != ErrorCategory.TIMED_OUT
+
+
+# --- before a compensation ----------------------------------------------------------------------------------------
+
+
+class StoppedPage(NamedTuple):
+    """The result of `stop_children`."""
+
+    after: int | None
+    """The cursor for the next page, or None if there is none."""
+    below: list[Parent]
+    """The batches of those children that have stopped. Their own children must stop, too."""
+    has_stopped: bool
+    """Whether none of the page's children is running or compensating, and no replay can change that."""
+    has_cancelled: bool
+
+
+def failed_batches(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[Parent]:
+    """Return those batches of these jobs that have a child that hasn't succeeded."""
+    statement = f"""
+SELECT s.job_id, s.batch FROM rowlock_step s WHERE s.job_id {db.dialect.in_ids(ids)} AND s.kind = 'children'
+   AND EXISTS (
+       SELECT 1 FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
+        WHERE m.batch = s.batch AND j.state <> 'succeeded')"""
+    return [Parent(row.job_id, row.batch) for row in fetch(conn, uncached(statement))] if ids else []
+
+
+def stop_children(conn: Connection, db: Database, parent: Parent, after: int) -> StoppedPage:
+    """Cancel one page of children, and close those that have ended, so that only a restart runs them again."""
+    dialect = db.dialect
+    with db.transaction(conn):
+        ids, following, has_cancelled = _cancel_page(conn, db, parent, after)
+        if not ids:
+            return StoppedPage(following, [], has_stopped=True, has_cancelled=False)
+        ended = dialect.select_jobs("id", ids, State.DEAD, State.BLOCKED, State.CANCELLED)
+        if rows := fetch(conn, uncached(f"{ended} AND compensation IS NULL {dialect.skip_locked()}")):
+            close = (
+                f"compensation = '{Compensation.DONE}', state = CASE state WHEN 'dead' THEN state ELSE 'cancelled' END"
+            )
+            conn.execute(uncached(dialect.update_jobs(close, [row.id for row in rows])))
+        closed = [row.id for row in fetch(conn, uncached(f"{ended} AND {IS_CLOSED}"))]
+    return StoppedPage(following, failed_batches(conn, db, closed), len(closed) == len(ids), has_cancelled)

@@ -1,0 +1,150 @@
+"""The statements that run the compensations of a job whose end is deferred, and then end the job.
+
+Each change is one transaction that locks the job, and reads what to do next from its rows. So any worker can go on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+import msgspec
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.steps import children
+from rowlock.features.steps.rows import OWED, ROW_FORMAT, WAITS, Checkpoint, StepKind, StepStatus, StoredCall
+from rowlock.features.steps.waking import PAGE
+from rowlock.model.context import headers_of
+from rowlock.model.enqueue_options import Enqueued, headers_text
+from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.steps import Compensation
+from rowlock.store import schema
+from rowlock.store.admin.replay import Replay
+from rowlock.store.database import Database
+from rowlock.store.db import SqlContext
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.endings import IS_DEFERRED, MAY_NOT_END
+from rowlock.store.jobs.insert import Insertion
+from rowlock.store.types import MovedJob, as_str, uncached
+
+_s, _member, _job = schema.step.c, schema.batch_job.c, schema.job.c
+_IS_COMPENSATION = _s.kind == StepKind.COMPENSATION.value
+
+
+class Advanced(NamedTuple):
+    """What `advance` has done."""
+
+    started: tuple[StoredCall, Enqueued] | None = None
+    """The compensation that it has enqueued."""
+    queues: Collection[str] = ()
+    """The queue of the compensation that it has enqueued or replayed."""
+    ended: MovedJob | None = None
+    problem: str | None = None
+    """Why the job is dead before all its compensations have succeeded."""
+
+
+def _compensating(db: SqlContext) -> str:
+    # SQLite uses the partial index only if a query repeats its condition.
+    return (
+        f"rowlock_job j {db.dialect.force_index('rowlock_job_owing')}"
+        f" WHERE {MAY_NOT_END} AND compensation = '{Compensation.RUNNING}' AND state = 'pending'"
+    )
+
+
+def any_compensating(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if a job is compensating."""
+    return f"SELECT {db.dialect.scan_now(db)} FROM {_compensating(db)} ORDER BY id LIMIT 1"
+
+
+def find_ready(conn: Connection, db: SqlContext, after: int) -> tuple[list[int], int]:
+    """Return a page of the compensating jobs that no compensation holds up, and the next `after`, 0 at the end."""
+    statement = f"""
+SELECT j.id FROM {_compensating(db)} AND j.id > :after AND (
+       SELECT count(*) FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch
+         JOIN rowlock_job c ON c.id = m.job_id
+        WHERE s.job_id = j.id AND s.kind = '{StepKind.COMPENSATION}' AND s.status <> '{StepStatus.AGAIN}'
+          AND c.state IN ('pending', 'running', 'blocked')) = 0
+ ORDER BY j.id LIMIT {PAGE}"""
+    ids = list(conn.execute(text(statement), {"after": after}).scalars())
+    return ids, ids[-1] if len(ids) == PAGE else 0
+
+
+def advance(conn: Connection, db: Database, id: int, replay: Replay) -> Advanced | None:
+    """Start a job's next compensation, or end the job. Its children must have stopped. None if it has to wait."""
+    with db.transaction(conn):
+        if (job := _lock(conn, db, id)) is None:
+            return None
+        waits = (_s.job_id == id, _s.kind.in_(sorted(WAITS)), _s.status == StepStatus.WAITING.value)
+        conn.execute(schema.step.update().where(*waits).values(status=StepStatus.CANCELLED.value))
+        owed = select(schema.step).where(_s.job_id == id, _IS_COMPENSATION, _s.status.in_(sorted(OWED)))
+        for row in fetch(conn, owed.order_by(_s.number.desc()).limit(2)):
+            if not (readable := ROW_FORMAT.read(db, [row])):
+                return _end(conn, db, job, f"compensation {row.name!r} can't be read")
+            step = readable[0][1]
+            found = select(_job.id, _job.state, _job.queue).join(schema.batch_job, _member.job_id == _job.id)
+            child = None if step.batch is None else conn.execute(found.where(_member.batch == step.batch)).first()
+            if child is None or child.state != State.SUCCEEDED:
+                return _go_on(conn, db, job, step, child, replay)
+            _mark(conn, db, id, step, StepStatus.DONE)
+        # After a second one that has succeeded, more can follow.
+        return Advanced() if fetch(conn, owed.limit(1)) else _end(conn, db, job, None)
+
+
+def halt(conn: Connection, db: Database, id: int, problem: str) -> Advanced | None:
+    """Make a compensating job dead, because it can't go on."""
+    with db.transaction(conn):
+        return None if (job := _lock(conn, db, id)) is None else _end(conn, db, job, problem)
+
+
+def _lock(conn: Connection, db: Database, id: int) -> Any:
+    job = db.dialect.select_jobs("id, job, queue, error_category", [id], State.PENDING)
+    return next(iter(fetch(conn, uncached(f"{job} AND {IS_DEFERRED} {db.dialect.skip_locked()}"))), None)
+
+
+def _go_on(conn: Connection, db: Database, job: Any, step: Checkpoint, child: Any, replay: Replay) -> Advanced | None:
+    """Go on with a compensation that hasn't succeeded. It has the status `again` only after a replay of the job."""
+    if step.status is StepStatus.WAITING:
+        if child is not None and child.state not in {State.DEAD, State.CANCELLED}:
+            return None
+        _mark(conn, db, job.id, step, StepStatus.AGAIN)
+        how = "is gone" if child is None else f"is {child.state} (job {child.id})"
+        return _end(conn, db, job, f"compensation {step.name!r} {how}")
+    if child is None or step.batch is None:
+        return _start(conn, db, job, step)
+    try:
+        children.replay_failed(conn, db, step.batch, replay)
+    except children.StillCancelling:
+        return None
+    children.reopen(conn, step.batch)
+    _mark(conn, db, job.id, step, StepStatus.WAITING)
+    return Advanced(queues=[as_str(child.queue)])
+
+
+def _start(conn: Connection, db: Database, job: Any, step: Checkpoint) -> Advanced:
+    call, batch = StoredCall.decode(step.value), children.new_batch(conn, db, job.id, as_str(job.job))
+    call.request = msgspec.structs.replace(call.request, headers=headers_text(headers_of(call.request.headers), batch))
+    insertion = Insertion(db, call, [call.request])
+    insertion.write_alone(conn)
+    [enqueued] = insertion.results()
+    conn.execute(schema.batch_job.insert().values(batch=batch.id, job_id=enqueued.id))
+    _mark(conn, db, job.id, step._replace(batch=batch.id, started_at=db.clock.host_now()), StepStatus.WAITING)
+    return Advanced((call, enqueued), [call.request.queue])
+
+
+def _mark(conn: Connection, db: Database, id: int, step: Checkpoint, status: StepStatus) -> None:
+    change = schema.step.update().where(_s.job_id == id, _IS_COMPENSATION, _s.name == step.name)
+    now = db.clock.host_now()
+    conn.execute(change.values(status=status.value, batch=step.batch, started_at=step.started_at, saved_at=now))
+
+
+def _end(conn: Connection, db: Database, job: Any, problem: str | None) -> Advanced:
+    """End a locked job. It keeps the reason of its end, so that it ends the same way after a replay."""
+    is_cancelled = problem is None and job.error_category == ErrorCategory.CANCELLED
+    state, now = State.CANCELLED if is_cancelled else State.DEAD, db.dialect.now(db)
+    change = f"state = '{state}', finished_at = {now}, checkpoint_at = {now}"  # retention counts from the latter
+    if problem is None:
+        change += f", compensation = '{Compensation.DONE}', run_at = {now}"
+    conn.execute(uncached(db.dialect.update_jobs(change, [job.id])), db.now_params())
+    ended = MovedJob(job.id, as_str(job.job), as_str(job.queue), 0, state, job.error_category)
+    return Advanced(ended=ended, problem=problem)

@@ -1,0 +1,103 @@
+"""The steps that only save something: a compensation, its drop, and the answer of `ctx.patched`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from rowlock.errors import RowlockError, StepError
+from rowlock.features.steps import children, sql
+from rowlock.features.steps.application import StepsApp
+from rowlock.features.steps.journal import Failure, Journal, own
+from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, StoredCall, key_of
+from rowlock.model.job import Call
+from rowlock.model.steps import AddCompensation, DropCompensation, Marker, Patched
+from rowlock.model.validation import shown
+from rowlock.store.operation import Operation
+from rowlock.store.payload_schemas import save_for_enqueue
+
+
+class Marking:
+    """One call of `ctx.add_compensation`, `ctx.drop_compensation` or `ctx.patched`.
+
+    `caught` has the failures that the handler could have seen when it made the call.
+    """
+
+    def __init__(self, app: StepsApp, journal: Journal, name: str, marker: Marker, caught: list[Failure]) -> None:
+        self._app = app
+        self._journal = journal
+        self._name = name
+        self._marker = marker
+        self._caught = caught
+
+    def run(self) -> Operation[bool | None]:
+        """Save the step, unless it is saved, and return its result. This can run again after an error."""
+        match self._marker:
+            case AddCompensation(call):
+                return self._add(call)
+            case DropCompensation():
+                return self._drop()
+            case Patched():
+                return self._patched()
+
+    def _add(self, call: Call) -> Operation[None]:
+        journal, name, kind = self._journal, self._name, StepKind.COMPENSATION
+        saved = yield from journal.find(name, kind, self._caught)
+        if saved is not None and saved.number > 0:
+            return
+        self._check(call)
+        if saved is not None:  # an earlier run has added it
+            if key_of(name, StepKind.DROP) not in journal.taken:
+                self._check_same(StoredCall.decode(saved.value), call)
+                return
+            yield from journal.go_on(name, kind, self._caught)
+        job, request = call.job, self._app._events.enqueuing(call)
+        value = StoredCall(**msgspec.structs.asdict(job._insert_policy), request=request).encode()
+        journal.check_size(name, value)
+        yield from save_for_enqueue(journal.db, {job._parameters.fingerprint: job._parameters.schema}, None)
+        journal.note_compensation()
+        yield from self._save(journal.new(name, kind, StepStatus.OUTSTANDING)._replace(value=value))
+
+    def _check(self, call: Call) -> None:
+        record = self._journal.record
+        if not isinstance(call, Call):
+            raise StepError(
+                f"Compensation {self._name!r} got {shown(call)}. Pass a call, such as refund.prepare(order)."
+            )
+        try:
+            children.check(self._app, self._journal.db, [call])
+        except RowlockError as error:
+            raise StepError(f"Compensation {self._name!r} can't be added. {error}") from None
+        if call.request.expires is not None:
+            raise StepError(f"Compensation {self._name!r} can't expire. Remove `expires` from it, and from its job.")
+        if record.key is not None and call.request.key == record.key and record.job in call.job._names:
+            raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
+
+    def _check_same(self, stored: StoredCall, call: Call) -> None:
+        arguments = [msgspec.json.decode(each.request.payload) for each in (stored, call)]
+        if stored.name not in call.job._names or arguments[0] != arguments[1]:
+            raise StepError(
+                f"An earlier run has added compensation {self._name!r} with another call. Drop that one first, or put "
+                "ctx.run_number into the name."
+            )
+
+    def _drop(self) -> Operation[None]:
+        journal, name = self._journal, self._name
+        if (yield from journal.find(name, StepKind.DROP, self._caught)) is not None:
+            return
+        if (added := journal.peek(name, StepKind.COMPENSATION)) is None:
+            raise StepError(f"The job has no compensation {name!r} to drop. Use the name under which it was added.")
+        dropped = added._replace(status=StepStatus.DROPPED)
+        yield from self._save(dropped, journal.new(name, StepKind.DROP, StepStatus.DONE))
+
+    def _save(self, *steps: Checkpoint) -> Operation[None]:
+        journal = self._journal
+        yield own(lambda conn: sql.save_with_compensations(conn, journal.db, journal.record, steps))
+        for step in steps:
+            journal.saved(step)
+
+    def _patched(self) -> Operation[bool]:
+        journal = self._journal
+        if (step := (yield from journal.find(self._name, StepKind.PATCH, self._caught))) is None:
+            step = journal.new(self._name, StepKind.PATCH, StepStatus.DONE)
+            yield from journal.save(step := step._replace(value="false" if journal.is_behind else "true"))
+        return step.value == "true"

@@ -1,0 +1,103 @@
+"""Protect outstanding compensations from operators' changes, and report those that don't run by themselves."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.steps.rows import OWED, StepKind, StepStatus, StoredCall
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.settlement import State
+from rowlock.model.steps import Compensation
+from rowlock.model.validation import counted
+from rowlock.store import payload_schemas, schema
+from rowlock.store.admin.runnable import KnownVersions, own_jobs
+from rowlock.store.database import Database
+from rowlock.store.db import SqlContext
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import endings
+from rowlock.store.jobs.known_jobs import possibly_unserved
+from rowlock.store.types import JobVersion, one_of, uncached
+
+_s = schema.step.c
+_IS_OWED = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OWED))} AND j.{endings.MAY_NOT_END}"
+
+
+def _run_by(conn: Connection, db: SqlContext, ids: Sequence[int]) -> Sequence[Any]:
+    """Return the outstanding compensations that these jobs run."""
+    statement = f"""
+SELECT m.job_id AS child, s.job_id, s.name, s.batch FROM rowlock_batch_job m JOIN rowlock_step s ON s.batch = m.batch
+  JOIN rowlock_job j ON j.id = s.job_id WHERE m.job_id {db.dialect.in_ids(ids)} AND {_IS_OWED}"""
+    return fetch(conn, uncached(statement))
+
+
+def needs(conn: Connection, db: SqlContext, ids: Sequence[int]) -> dict[int, str]:
+    """Return why some of these jobs must not be cancelled or purged."""
+    return {
+        row.child: f"it is compensation {row.name!r} of job {row.job_id}. To drop that for good, use force."
+        for row in _run_by(conn, db, ids)
+    }
+
+
+def drop(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Drop the compensations that these jobs run. The older ones then go on without them."""
+    for row in _run_by(conn, db, ids):
+        change = schema.step.update().where(_s.job_id == row.job_id, _s.batch == row.batch)
+        conn.execute(change.values(status=StepStatus.DROPPED.value))
+
+
+def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, object]] | None:
+    """Return how far a job is with its compensations, and what an operator can do."""
+    phase = conn.scalar(select(schema.job.c.compensation).where(schema.job.c.id == id))
+    if phase is None:
+        return None
+    if phase in {Compensation.DONE, Compensation.DROPPED}:
+        how = "it has been compensated" if phase == Compensation.DONE else "its compensations were dropped"
+        return f"{how}, so only a restart runs it again", {"compensation": phase}
+    owed = select(_s.name).where(_s.job_id == id, _s.kind == StepKind.COMPENSATION.value, _s.status.in_(sorted(OWED)))
+    names = list(conn.scalars(owed.order_by(_s.number.desc())))
+    clause = f"it has {counted(len(names), 'outstanding compensation')}"
+    if state is State.PENDING and phase == Compensation.RUNNING:
+        clause = f"it is compensating, with {counted(len(names), 'compensation')} left"
+    elif state in {State.DEAD, State.BLOCKED} and phase == Compensation.OUTSTANDING:
+        clause += ": a replay goes on with its handler, and a cancel compensates"
+    elif state is State.DEAD:
+        clause += f": a replay goes on with {names[0]!r}, which has failed" if names else ": a replay ends it"
+    return clause, {"compensation": phase, "outstanding": names}
+
+
+def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
+    """Report the dead and blocked jobs that have outstanding compensations."""
+    count, oldest = endings.halted(conn, db)
+    if count:
+        yield Problem(
+            ProblemKind.OUTSTANDING_COMPENSATION,
+            f"{counted(count, 'dead or blocked job')} with outstanding compensations: job {oldest}",
+            "Their work is half done. Fix the cause and replay them, or cancel them to run their compensations.",
+            ("jobs", "explain", str(oldest), *db.database_option),
+            count=count,
+            job_id=oldest,
+        )
+
+
+def unknown_calls(conn: Connection, db: Database, known: KnownVersions) -> list[str]:
+    """Return a message for each job whose stored calls no program may be able to run."""
+    counts: Counter[JobVersion] = Counter()
+    statement = text(f"SELECT s.value FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id WHERE {_IS_OWED}")
+    for value in conn.scalars(statement):
+        with suppress(msgspec.MsgspecError):  # `status` reports unreadable rows
+            call = StoredCall.decode(value)
+            counts[JobVersion(call.name, call.request.fingerprint)] += 1
+    payload_schemas.load(conn, db, [version.fingerprint for version in counts])
+    unknown = [version for version in counts if version not in known]
+    return [
+        f"This program can't run {counted(counts[version], 'outstanding compensation')} with a call of job "
+        f"{version.job!r}. Keep its old name in aliases=…, or its old signature in accepts=…"
+        for version in sorted(possibly_unserved(conn, db, unknown, own_jobs(known)) if unknown else ())
+    ]

@@ -1,0 +1,84 @@
+"""Send the statements of an attempt's steps, and repeat them in an outage."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.errors import DatabaseUnavailable, EnqueueBusy, StepFailed
+from rowlock.features.steps.journal import Journal
+from rowlock.store import operation as operate
+from rowlock.store import sockets
+from rowlock.store.operation import Operation
+from rowlock.worker.attempts.running_job import RunningJob
+from rowlock.worker.monitoring.outage import query_timeouts
+from rowlock.worker.timeouts import bounded
+
+T = TypeVar("T")
+RETRY_S = 0.25
+"""The pause before a statement is sent again in an outage."""
+WHAT = "a step"
+
+
+class Statements:
+    """The statements of one attempt. Each try has a timeout, and they go on while the attempt has its lease."""
+
+    def __init__(self, running: RunningJob, journal: Journal) -> None:
+        self._running = running
+        self._db = running.db
+        self._journal = journal
+
+    def run(self, operation: Callable[[], Operation[T]]) -> T:
+        """Run an operation, and create it anew for each try."""
+        return self.retrying(lambda: operate.run(self._db, operation(), what=WHAT))
+
+    async def arun(self, operation: Callable[[], Operation[T]]) -> T:
+        """`run` for async code."""
+        return await self.finish(self.aretrying(lambda: operate.arun(self._db, operation(), what=WHAT)))
+
+    async def finish(self, work: Awaitable[T]) -> T:
+        """Await statements, and hold back the handler's cancellation until the journal knows their outcome."""
+        task, cancellation = asyncio.ensure_future(work), None
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                cancellation = error
+                if self._running.context.stop_reason is not None:
+                    task.cancel()
+        if cancellation is not None and (task.cancelled() or isinstance(task.exception(), StepFailed | None)):
+            raise cancellation
+        return task.result()
+
+    def retrying(self, work: Callable[[], T]) -> T:
+        """Call `work` until it gets through."""
+        timeouts = query_timeouts()
+        while True:
+            try:
+                with sockets.within(next(timeouts)):
+                    return work()
+            except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
+                self._before_retry(error)
+            time.sleep(RETRY_S)
+
+    async def aretrying(self, work: Callable[[], Awaitable[T]]) -> T:
+        """`retrying` for async code."""
+        timeouts = query_timeouts()
+        while True:
+            try:
+                return await bounded(self._db, work(), next(timeouts))
+            except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
+                self._before_retry(error)
+            await asyncio.sleep(RETRY_S)
+
+    def _before_retry(self, error: Exception) -> None:
+        """Raise a database error again, unless it can pass and the attempt still has its lease and its time."""
+        context = self._running.context
+        context.raise_if_lost()
+        if context.stop_reason or (isinstance(error, DBAPIError) and not self._db.dialect.errors.is_transient(error)):
+            raise error
+        self._journal.doubt()

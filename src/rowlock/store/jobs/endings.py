@@ -1,0 +1,71 @@
+"""Decide whether a job may end. A job with outstanding compensations may not, so its end is deferred.
+
+It then stays pending, and so keeps its key and its batch, but is never due. `features/steps/` runs its compensations,
+and ends it. Settlement, rescue and cancel all ask here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import StepError
+from rowlock.model.batched import batched
+from rowlock.model.durations import MAX_DELAY
+from rowlock.model.error_text import class_path
+from rowlock.model.settlement import ErrorCategory
+from rowlock.model.steps import Compensation
+from rowlock.store.db import SqlContext
+from rowlock.store.types import UNPARK, uncached
+
+MAY_NOT_END = f"compensation IN ('{Compensation.OUTSTANDING}', '{Compensation.RUNNING}')"
+"""The condition for a job that a cancel or a failure must not end."""
+IS_DEFERRED = f"coalesce(compensation, '') = '{Compensation.RUNNING}'"
+"""The condition for a job whose end has been deferred. Nothing may make it due, because its handler must not run."""
+IS_CLOSED = f"coalesce(compensation, '') IN ('{Compensation.DONE}', '{Compensation.DROPPED}')"
+"""The condition for a job that only a restart can run again."""
+ON_SUCCESS = "compensation = NULL"
+"""The SET clause of a success, which drops what is outstanding."""
+
+
+def is_halted(job: str) -> str:
+    """Return the condition that the job with this alias is dead, but waits for a person. Its parent waits, too."""
+    return f"""({job}.state = 'dead' AND CASE coalesce({job}.compensation, '')
+  WHEN '{Compensation.RUNNING}' THEN 1 WHEN '{Compensation.DONE}' THEN 0 WHEN '{Compensation.DROPPED}' THEN 0
+  ELSE CASE WHEN {job}.error_class = '{class_path(StepError)}' THEN 1
+            WHEN {job}.compensation IS NOT NULL AND {job}.error_category = '{ErrorCategory.TIMED_OUT}' THEN 1
+            ELSE 0 END END = 1)"""
+
+
+def may_not_end(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
+    """Return those of the jobs whose end must be deferred. Takes no lock."""
+    found: set[int] = set()
+    for part in batched(sorted(ids), db.dialect.max_batch):
+        found.update(conn.execute(uncached(f"{db.dialect.select_jobs('id', part)} AND {MAY_NOT_END}")).scalars())
+    return found
+
+
+def halted(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
+    """Return the number of dead or blocked jobs that may not end, and the id of the oldest."""
+    statement = f"SELECT count(*), min(id) FROM rowlock_job WHERE {MAY_NOT_END} AND state IN ('dead', 'blocked')"
+    count, oldest = conn.execute(text(statement)).one()
+    return count, oldest
+
+
+def deferral(db: SqlContext, category: ErrorCategory | None) -> str:
+    """Return the SET clause that defers a job's end, without its state. `category` replaces the reason of the end."""
+    never = db.dialect.to_db(db.clock.host_now() + MAX_DELAY)
+    change = f"compensation = '{Compensation.RUNNING}', attempt = 0, expires_at = NULL, run_at = '{never}'"
+    if category is ErrorCategory.CANCELLED:
+        change += ", error_class = NULL, error_summary = NULL"
+    return change if category is None else f"{change}, error_category = '{category}'"
+
+
+def defer(conn: Connection, db: SqlContext, ids: Collection[int], category: ErrorCategory | None = None) -> int:
+    """Defer the end of locked, pending jobs. Return how many changed."""
+    if not ids:
+        return 0
+    statement = db.dialect.update_jobs(f"{deferral(db, category)}, {UNPARK}", sorted(ids), "pending")
+    return conn.execute(uncached(f"{statement} AND {MAY_NOT_END}")).rowcount

@@ -1,0 +1,625 @@
+"""A stored compensation runs, or is dropped on purpose, or is reported (U19 to U22)."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from rowlock import App, Context, Dead, JobGroup, Retry, Signal
+from rowlock.admin.deploy import deployment_problems
+from rowlock.errors import ArgumentError, InvalidState, KeyTaken, StepFailed
+from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.store.jobs.cancel_requests import apply_cancels
+from rowlock.store.jobs.rescue import fail_exhausted, rescue
+from rowlock.store.jobs.settle import settle
+from rowlock.store.types import SettleResult
+from rowlock.worker.attempts import attempt
+from rowlock.worker.attempts.stray_tasks import current
+from rowlock.worker.process.endpoint.backlog import Backlog
+from support.databases import Database
+from support.live import Live, time_out
+from support.shop import Shop, only_logic, open_shop
+from support.waiting import Signals, wait_until_async
+
+paid = Signal[bool]("paid")
+shop = pytest.fixture(open_shop)
+Middle = Callable[[Context], object]
+BEGUN = ["reserve", "charge"]
+UNDONE = [*BEGUN, "refund", "release"]
+CANCELLED = ("cancelled", "cancelled", "done")
+STEP_ERROR = "rowlock.errors.StepError"
+
+
+def wait(ctx: Context) -> None:
+    ctx.wait_signal("middle", paid, timeout="1d")
+
+
+def raising(error: BaseException) -> Callable[..., None]:
+    def function(*_: object) -> None:
+        raise error
+
+    return function
+
+
+class Sagas:
+    """Sagas that reserve, charge, and then do something else. `failing` has the compensations that fail."""
+
+    def __init__(self, shop: Shop) -> None:
+        self.shop, self.t, self.jobs, self.calls = shop, shop.t, shop.t.jobs, shop.calls
+        self.failing: set[str] = set()
+        self.entered = 0
+
+        @shop.job(max_attempts=3, backoff="1m")
+        def undo(what: str) -> None:
+            if what in self.failing:
+                raise OSError
+            shop.note(what)
+
+        self.undo = undo
+
+    def declare(self, middle: Middle = wait, name: str = "order", **options: Any) -> Any:
+        prefix = "" if name == "order" else f"{name} "
+
+        @self.shop.job(name=name, **options)
+        def order(ctx: Context) -> None:
+            self.entered += 1
+            for step, undo in (("reserve", "release"), ("charge", "refund")):
+                ctx.add_compensation(undo, self.undo.prepare(prefix + undo))
+                ctx.step(step, self.shop.note, prefix + step)
+            middle(ctx)
+
+        return order
+
+    def begin(self, middle: Middle = wait, **options: Any) -> int:
+        id = self.declare(middle, **options).enqueue().id
+        self.t.drain()
+        return id
+
+    def end(self, id: int, rounds: int = 1) -> tuple[Any, ...]:
+        self.shop.run(id, rounds)
+        job = self.jobs.get(id)
+        return job.state, job.error_category, job.compensation
+
+    def stuck(self) -> tuple[int, int]:
+        """Return a cancelled saga whose refund is dead, and the refund's job."""
+        self.failing.add("refund")
+        self.jobs.cancel(id := self.begin())
+        assert self.end(id, 4) == ("dead", "cancelled", "running")
+        return id, self.jobs.list(job="undo").items[0].id
+
+    def reported(self) -> dict[str, int]:
+        return {each.kind: each.count for each in self.t.app.status().problems if each.needs_attention}
+
+    def crash(self, id: int) -> None:
+        """Leave the job as a worker does that dies in its last attempt."""
+        self.shop.execute(
+            f"UPDATE rowlock_job SET state = 'running', attempt = max_attempts, token = 'gone',"
+            f" lease_expires_at = '2001-01-01 00:00:00.000000' WHERE id = {id}"
+        )
+
+
+@pytest.fixture
+def sagas(shop: Shop) -> Sagas:
+    return Sagas(shop)
+
+
+# --- endings that compensate ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("how", ["id", "filter", "transaction", "autocommit"])
+def test_a_cancel_compensates_newest_first_without_the_handler(sagas: Sagas, how: str) -> None:  # contract: U20, O4
+    order = sagas.declare(lock="stock").using(key="k")
+    sagas.shop.run(id := order.enqueue().id)
+    if how == "id":
+        assert sagas.jobs.cancel(id) == "pending"
+    elif how == "filter":
+        assert sagas.jobs.cancel(job="order").count == 1
+    else:
+        level = {"isolation_level": "AUTOCOMMIT"} if how == "autocommit" else {}
+        with sagas.shop.engine.connect().execution_options(**level) as conn, conn.begin():
+            sagas.jobs.cancel(id, connection=conn)
+    assert order.enqueue().id == id
+    assert (sagas.end(id), sagas.calls, sagas.entered) == (CANCELLED, UNDONE, 1)
+    assert [(each.name, each.kind, each.status) for each in sagas.t.app.steps.get(id).steps] == [
+        ("release", "compensation", "done"),
+        ("reserve", "step", "done"),
+        ("refund", "compensation", "done"),
+        ("charge", "step", "done"),
+        ("middle", "signal", "cancelled"),
+    ]
+    assert [sagas.t.app.steps.get(job.id).parents for job in sagas.jobs.list(job="undo").items] == [(id,)] * 2
+
+
+@dataclass(frozen=True)
+class Declined(Exception):  # noqa: N818
+    code: int
+
+
+ENDINGS: dict[str, tuple[Middle, str]] = {
+    "failed step": (lambda ctx: ctx.step("ship", raising(OSError())), "failed"),
+    "frozen exception": (lambda ctx: ctx.step("ship", raising(Declined(1))), "failed"),
+    "frozen exception in a transaction": (lambda ctx: ctx.transaction("ship", raising(Declined(1))), "failed"),
+    "Retry in a step": (lambda ctx: ctx.step("ship", raising(Retry())), "attempts_exhausted"),
+    "Dead in a step": (lambda ctx: ctx.step("ship", raising(Dead("no"))), "rejected"),
+    "Dead": (raising(Dead("no")), "rejected"),
+    "exit": (lambda ctx: ctx.step("ship", sys.exit), "failed"),
+    "timeout": (lambda ctx: (time_out(), ctx.step("ship", list)), "timed_out"),
+    "no signal": (lambda ctx: ctx.wait_signal("middle", paid, timeout=1), "failed"),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_job_that_gives_up_compensates_and_is_dead_once(sagas: Sagas, ending: str) -> None:  # contract: U20
+    middle, category = ENDINGS[ending]
+    dead: list[Any] = []
+    sagas.t.app.on("dead")(lambda event: dead.append(event.id))
+    id = sagas.begin(middle)
+    assert (sagas.end(id, 3), sagas.calls, dead) == (("dead", category, "done"), UNDONE, [id])
+    assert "outstanding_compensation" not in sagas.reported()
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("how", ["lease", "cancel", "no attempts"])
+def test_a_job_whose_worker_died_compensates(sagas: Sagas, how: str) -> None:  # contract: U20
+    sagas.crash(id := sagas.begin())
+    db = sagas.t.databases["default"]
+    if how == "cancel":
+        assert sagas.jobs.cancel(id) == "running"
+    elif how == "no attempts":
+        sagas.shop.execute("UPDATE rowlock_job SET state = 'pending'")
+    db.run({"lease": rescue, "cancel": apply_cancels, "no attempts": fail_exhausted}[how])
+    assert (sagas.jobs.get(id).state, sagas.jobs.get(id).compensation) == ("pending", "running")
+    expected = CANCELLED if how == "cancel" else ("dead", "attempts_exhausted", "done")
+    assert (sagas.end(id), sagas.calls, sagas.entered) == (expected, UNDONE, 1)
+
+
+@pytest.mark.parametrize("then", ["step", "return", "return unaware", "error"])
+def test_a_running_job_compensates_whatever_it_does_after_its_cancel(sagas: Sagas, then: str) -> None:
+    # contract: U20, O4
+    def middle(ctx: Context) -> None:
+        assert sagas.jobs.cancel(ctx.id) == "running"
+        if then != "return unaware":
+            sagas.t.advance(1)
+        if then == "step":
+            ctx.step("ship", sagas.shop.note, "ship")
+        elif then == "error":
+            raise KeyError
+
+    assert (sagas.end(sagas.begin(middle)), sagas.calls) == (CANCELLED, UNDONE)
+
+
+@only_logic
+def test_a_return_before_the_first_step_of_a_cancelled_attempt_drops_nothing(sagas: Sagas) -> None:  # contract: U20
+    @sagas.shop.job()
+    def order(ctx: Context) -> None:
+        if sagas.calls:
+            sagas.jobs.cancel(ctx.id)
+            sagas.t.advance(1)
+            return
+        ctx.add_compensation("refund", sagas.undo.prepare("refund"))
+        ctx.step("charge", sagas.shop.note, "charge")
+        ctx.sleep("rest", 1)
+
+    assert (sagas.end(order.enqueue().id, 2), sagas.calls) == (CANCELLED, ["charge", "refund"])
+
+
+def test_a_repeated_settlement_defers_the_end_once(sagas: Sagas) -> None:  # contract: U20, L1
+    sagas.crash(id := sagas.begin())
+    sagas.shop.execute("UPDATE rowlock_job SET lease_expires_at = '2999-01-01 00:00:00.000000'")
+    cancelled = Settlement(id, "gone", State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
+    results = [sagas.t.databases["default"].run(settle, [cancelled], repeated=each) for each in (False, True)]
+    assert (results, sagas.end(id), sagas.calls) == ([[SettleResult.DEFERRED]] * 2, CANCELLED, UNDONE)
+
+
+@only_logic
+def test_parallel_branches_add_compensations_beside_each_others_steps(sagas: Sagas) -> None:  # contract: U19
+    @sagas.shop.job()
+    async def trip(ctx: Context) -> None:
+        both = asyncio.Barrier(2)
+
+        async def book(part: str) -> None:
+            await ctx.aadd_compensation(part, sagas.undo.prepare(part))
+            await ctx.astep(part, both.wait)
+
+        await asyncio.gather(book("flight"), book("hotel"))
+        await ctx.aadd_compensation("car", sagas.undo.prepare("car"))
+        await ctx.adrop_compensation("car")
+        raise Dead("no")
+
+    assert (sagas.end(trip.enqueue().id), sorted(sagas.calls)) == (("dead", "rejected", "done"), ["flight", "hotel"])
+
+
+@only_logic
+@pytest.mark.parametrize("why", ["timeout", "cancel", "never ends"])
+async def test_no_compensation_starts_beside_the_old_handler(
+    app_factory: Callable[..., App], database: Database, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U20, U21, R3
+    live, signals, calls = Live(app_factory, database, lease_ms=60_000), Signals(), list[str]()
+    attempts: list[Any] = []
+    live.app.on_failure(lambda *_: signals["overran"].set())
+    if why == "never ends":
+        monkeypatch.setattr(attempt, "MAX_TIMEOUTS", 0)
+
+    def stuck() -> None:
+        attempts.append(current.get())
+        time_out()
+        signals["end"].wait(60)
+        calls.append("stuck")
+        raise OSError
+
+    @live.jobs.job(name="release", max_attempts=1, timeout=60)
+    def release() -> None:
+        calls.append("release")
+
+    @live.jobs.job(name="order", max_attempts=1, timeout=60, overrun=0.05)
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("release", release.prepare())
+        ctx.step("stuck", stuck)
+
+    async with live.worker():
+        job = order.enqueue()
+        await signals["overran"].wait_async()
+        if why == "cancel":
+            await live.app.jobs.acancel(job.id)
+            await wait_until_async(lambda: attempts[0].cancelled)
+        if why == "never ends":
+            await wait_until_async(lambda: live.row(job).state == "dead")
+            assert (live.row(job).compensation, calls) == ("outstanding", [])
+        else:
+            assert not attempts[0].closed
+        signals["end"].set()
+        await wait_until_async(lambda: calls)
+        await live.app.jobs.acancel(job.id)
+        await wait_until_async(lambda: live.row(job).compensation == "done")
+    assert calls == ["stuck", "release"]
+
+
+# --- dropping -------------------------------------------------------------------------------------------------------
+
+
+def test_a_success_drops_all_also_after_a_caught_failure(sagas: Sagas) -> None:  # contract: U19
+    def middle(ctx: Context) -> None:
+        with suppress(StepFailed):
+            ctx.step("ship", raising(Dead("no")))
+
+    id = sagas.begin(middle)
+    assert (sagas.end(id), sagas.calls, sagas.t.steps(id)["refund"].status) == (
+        ("succeeded", None, None),
+        BEGUN,
+        "dropped",
+    )
+
+
+@pytest.mark.parametrize("dropped", [["refund"], ["release"], ["refund", "release"]])
+def test_a_dropped_compensation_never_runs(sagas: Sagas, dropped: list[str]) -> None:  # contract: U19
+    def middle(ctx: Context) -> None:
+        for name in dropped:
+            ctx.drop_compensation(name)
+        ctx.sleep("rest", 1)
+        wait(ctx)
+
+    sagas.shop.run(id := sagas.begin(middle))
+    assert sagas.jobs.cancel(id) == ("cancelled" if dropped[1:] else "pending")
+    assert (sagas.end(id)[0], sagas.calls) == ("cancelled", [each for each in UNDONE if each not in dropped])
+
+
+@only_logic
+@pytest.mark.parametrize("misuse", ["twice", "unknown drop", "no call", "expires", "debounce", "own key"])
+def test_a_misuse_is_a_step_error_before_the_next_step(sagas: Sagas, misuse: str) -> None:  # contract: U19
+    def middle(ctx: Context) -> None:
+        if misuse == "unknown drop":
+            ctx.drop_compensation("other")
+        calls: dict[str, Any] = {
+            "no call": sagas.undo,
+            "expires": sagas.undo.using(expires="1d").prepare("x"),
+            "debounce": sagas.undo.using(key="k", debounce=1).prepare("x"),
+            "own key": order.using(key="k").prepare(),
+        }
+        ctx.add_compensation("refund" if misuse == "twice" else "x", calls.get(misuse, sagas.undo.prepare("x")))
+        sagas.calls.append("went on")
+
+    order = sagas.declare(middle)
+    id = order.using(key="k").enqueue().id
+    assert (sagas.end(id), sagas.calls) == (("dead", "failed", "outstanding"), BEGUN)
+    assert sagas.jobs.get(id).error_class == STEP_ERROR
+
+
+@pytest.mark.parametrize("later", ["same", "other", "drop", "replace"])
+def test_compensations_outlast_continue_as_new(sagas: Sagas, later: str) -> None:  # contract: U19, U16
+    @sagas.shop.job()
+    def rental(ctx: Context) -> None:
+        is_later = ctx.run_number == 3
+        if is_later and later == "replace":
+            ctx.drop_compensation("deposit")
+        changed = is_later and later in {"other", "replace"}
+        ctx.add_compensation("deposit", sagas.undo.prepare("new deposit" if changed else "deposit"))
+        if is_later and later == "drop":
+            ctx.drop_compensation("deposit")
+        ctx.add_compensation(f"month {ctx.run_number}", sagas.undo.prepare(f"month {ctx.run_number}"))
+        ctx.sleep("rest", 1)
+        if is_later:
+            wait(ctx)
+        ctx.continue_as_new()
+
+    sagas.shop.run(id := rental.enqueue().id, 5)
+    assert sagas.jobs.get(id).error_class == (STEP_ERROR if later == "other" else None)
+    sagas.jobs.cancel(id)
+    expected = {
+        "same": ["month 3", "month 2", "month 1", "deposit"],
+        "other": ["month 2", "month 1", "deposit"],
+        "drop": ["month 3", "month 2", "month 1"],
+        "replace": ["month 3", "new deposit", "month 2", "month 1"],
+    }
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, expected[later])
+
+
+# --- endings that wait for a person ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("then", ["cancel", "bulk", "replay"])
+@pytest.mark.parametrize("why", ["own error", "step error", "blocked"])
+def test_a_bad_deploy_waits_for_a_person_and_is_reported(sagas: Sagas, why: str, then: str) -> None:  # contract: U21
+    def middle(ctx: Context) -> None:
+        ctx.sleep("rest", 1)
+        if why == "own error" and is_broken:
+            raise KeyError
+        if is_broken:
+            ctx.step("ship", object)
+
+    is_broken = True
+    id = sagas.begin(middle)
+    if why == "blocked":
+        sagas.shop.execute("UPDATE rowlock_job SET payload = '['")
+    assert (sagas.end(id, 3)[::2], sagas.calls) == (("blocked" if why == "blocked" else "dead", "outstanding"), BEGUN)
+    assert sagas.reported()["outstanding_compensation"] == 1
+    assert sagas.jobs.explain(id).facts["outstanding"] == ["refund", "release"]
+    if then == "replay":
+        is_broken = False
+        sagas.shop.execute("UPDATE rowlock_job SET payload = '{}'")
+        sagas.jobs.replay(id)
+        assert (sagas.end(id)[0], sagas.calls) == ("succeeded", BEGUN)
+        return
+    if then == "bulk":
+        assert sagas.jobs.cancel(job="order").count == 0
+        assert sagas.jobs.cancel(job="order", state=sagas.jobs.get(id).state).ids == (id,)
+    else:
+        assert sagas.jobs.cancel(id) == "pending"
+    assert (sagas.end(id), sagas.calls, sagas.reported()) == (CANCELLED, UNDONE, {})
+
+
+@only_logic
+def test_a_metric_counts_the_jobs_that_wait_for_a_person(sagas: Sagas) -> None:  # contract: U21
+    sagas.begin(raising(KeyError()), max_attempts=1)
+    sagas.begin(name="asleep")
+    [metric] = [each for each in Backlog(sagas.t.app).read() if each.name == "rowlock_uncompensated_jobs"]
+    assert [sample.value for sample in metric.samples] == [1]
+
+
+def test_the_cancel_of_a_dead_job_needs_its_key(sagas: Sagas) -> None:  # contract: U21
+    order = sagas.declare(raising(KeyError()), max_attempts=1).using(key="k")
+    sagas.shop.run(id := order.enqueue().id)
+    other = order.enqueue().id
+    with pytest.raises(KeyTaken):
+        sagas.jobs.cancel(id)
+    assert sagas.jobs.cancel(state="dead").conflicts == 1
+    sagas.jobs.cancel(other)
+    sagas.jobs.cancel(id)
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
+
+
+@only_logic
+def test_a_deploy_check_names_a_stored_call_that_no_longer_fits(sagas: Sagas, app_factory: Callable[..., App]) -> None:
+    # contract: U19
+    sagas.begin()
+    jobs = JobGroup()
+
+    @jobs.job(name="order", max_attempts=1, timeout=1)
+    def order() -> None: ...
+
+    @jobs.job(name="undo", max_attempts=1, timeout=1)
+    def undo(what: str, amount: int) -> None: ...
+
+    app = app_factory(jobs)
+    assert deployment_problems(sagas.t.app, sagas.t.databases["default"]) == []
+    assert ["'undo'" in each for each in deployment_problems(app, app.databases["default"])] == [True]
+
+
+# --- while it compensates -------------------------------------------------------------------------------------------
+
+
+def test_nothing_interrupts_a_compensation_that_needs_many_tries(sagas: Sagas) -> None:  # contract: U20, U22
+    sagas.failing.add("refund")
+    order = sagas.declare(lock="stock")
+    sagas.shop.run(id := order.enqueue().id)
+    for _ in range(2):
+        assert sagas.jobs.cancel(id) == "pending"
+        sagas.t.drain()
+    [refund] = sagas.jobs.list(job="undo").items
+    assert (sagas.jobs.get(id).waits_for, sagas.jobs.cancel(state="pending").count) == ("compensation 'refund'", 0)
+    assert [job.id for job in sagas.jobs.list(state="waiting").items] == [id]
+    for refused in (
+        lambda: sagas.jobs.cancel(refund.id),
+        lambda: sagas.jobs.run_now(id),
+        lambda: sagas.jobs.update(id, delay=0),
+    ):
+        with pytest.raises(InvalidState):
+            refused()
+    order.signal(paid, True, id=id)
+    other = sagas.shop.day.using(lock="stock").enqueue(1).id
+    sagas.t.drain()
+    assert (sagas.jobs.get(other).state, sagas.calls.pop()) == ("succeeded", 1)
+    sagas.failing.clear()
+    assert (sagas.end(id), sagas.calls, sagas.entered) == (CANCELLED, UNDONE, 1)
+    assert sagas.jobs.cancel(id) == "cancelled"
+
+
+@pytest.mark.parametrize("first", ["saga", "refund", "both"])
+def test_a_dead_compensation_holds_up_the_older_ones_until_a_replay(sagas: Sagas, first: str) -> None:
+    # contract: U20, U22
+    id, refund = sagas.stuck()
+    assert (sagas.calls, sagas.reported()["outstanding_compensation"], sagas.jobs.cancel(id)) == (BEGUN, 1, "dead")
+    sagas.failing.clear()
+    if first == "both":
+        assert sagas.jobs.replay(state="dead").count == 2
+    else:
+        if first == "refund":
+            sagas.jobs.replay(refund)
+            sagas.t.drain()
+        sagas.jobs.replay(id)
+    assert (sagas.end(id), sagas.calls, sagas.entered) == (CANCELLED, UNDONE, 1)
+    assert (sagas.jobs.get(refund).state, len(sagas.jobs.list(job="undo").items)) == ("succeeded", 2)
+
+
+def test_only_force_drops_an_outstanding_compensation(sagas: Sagas) -> None:  # contract: U22
+    id, refund = sagas.stuck()
+    for refused in (
+        lambda: sagas.jobs.purge(id),
+        lambda: sagas.jobs.purge(refund),
+        lambda: sagas.jobs.replay(id, restart=True),
+    ):
+        with pytest.raises(InvalidState):
+            refused()
+    with pytest.raises(ArgumentError):
+        sagas.jobs.replay(id, force=True)
+    assert [sagas.jobs.purge(state="dead").count, sagas.jobs.replay(job="order", restart=True).count] == [0, 0]
+    sagas.t.advance(days=400)
+    sagas.t.sweep()
+    sagas.jobs.purge(refund, force=True)
+    sagas.jobs.replay(id)
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, [*BEGUN, "release"])
+    assert sagas.t.steps(id)["refund"].status == "dropped"
+    assert [each.detail.get("force") for each in sagas.t.app.audit.list().items if each.action == "purge"] == [True]
+
+
+@pytest.mark.parametrize("state", ["waiting", "running", "compensating", "dead"])
+def test_a_forced_cancel_drops_the_rest(sagas: Sagas, state: str) -> None:  # contract: U22
+    def middle(ctx: Context) -> None:
+        if state == "running":
+            assert sagas.jobs.cancel(ctx.id, force=True) == "running"
+        wait(ctx)
+
+    id = sagas.stuck()[0] if state == "dead" else sagas.begin(middle)
+    if state == "compensating":
+        sagas.jobs.cancel(id)
+    assert sagas.jobs.cancel(id, force=True) == "cancelled"
+    assert (sagas.end(id), sagas.calls) == (("cancelled", "cancelled", "dropped"), BEGUN)
+    with pytest.raises(InvalidState):
+        sagas.jobs.replay(id)
+
+
+@only_logic
+def test_a_forced_cancel_of_a_compensation_lets_the_older_ones_run(sagas: Sagas) -> None:  # contract: U22
+    sagas.failing.add("refund")
+    sagas.jobs.cancel(id := sagas.begin())
+    sagas.t.drain()
+    assert sagas.jobs.cancel(job="undo", force=True).count == 1
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, [*BEGUN, "release"])
+
+
+@only_logic
+@pytest.mark.parametrize(
+    "damage", ["DELETE FROM rowlock_job WHERE job = 'undo'", "UPDATE rowlock_step SET value = '1'"]
+)
+def test_a_compensation_that_is_lost_by_hand_is_reported(sagas: Sagas, damage: str) -> None:  # contract: U21
+    sagas.failing.add("refund")
+    sagas.jobs.cancel(id := sagas.begin())
+    sagas.t.drain()
+    sagas.shop.execute(damage)
+    assert (sagas.end(id, 4), sagas.reported()["outstanding_compensation"]) == (("dead", "cancelled", "running"), 1)
+
+
+def test_after_compensating_only_a_restart_runs_the_handler_as_a_new_run(sagas: Sagas) -> None:  # contract: U22
+    runs: list[int] = []
+    sagas.jobs.cancel(id := sagas.begin(lambda ctx: (runs.append(ctx.run_number), wait(ctx))))
+    sagas.t.drain()
+    with pytest.raises(InvalidState):
+        sagas.jobs.replay(id)
+    assert sagas.jobs.replay(state="cancelled").count == 0
+    sagas.jobs.replay(id, restart=True)
+    sagas.t.drain()
+    assert (sagas.calls, runs, sagas.jobs.get(id).compensation) == ([*UNDONE, *BEGUN], [1, 2], "outstanding")
+
+
+# --- children -------------------------------------------------------------------------------------------------------
+
+INNER = ["inner reserve", "inner charge"]
+INNER_UNDONE = ["inner refund", "inner release"]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("between", [False, True])
+def test_descendants_compensate_before_their_ancestor(sagas: Sagas, between: bool) -> None:  # contract: U20, U11
+    inner = sagas.declare(name="inner")
+
+    @sagas.shop.job()
+    def plain(ctx: Context) -> None:
+        ctx.child("inner", inner.prepare())
+
+    id = sagas.begin(lambda ctx: ctx.child("middle", (plain if between else inner).prepare()))
+    sagas.failing.add("inner refund")
+    sagas.jobs.cancel(id)
+    sagas.t.drain()
+    sagas.failing.clear()
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, [*BEGUN, *INNER, *INNER_UNDONE, "refund", "release"])
+    assert sagas.jobs.replay(state="cancelled").count == 0
+
+
+def test_dead_and_blocked_children_never_run_after_their_parents_compensation(sagas: Sagas) -> None:
+    # contract: U20, U22
+    inner, day = sagas.declare(raising(KeyError()), name="inner", max_attempts=1), sagas.shop.day
+    sagas.shop.broken = {1}
+    id = sagas.begin(
+        lambda ctx: ctx.children("middle", [inner.prepare(), day.prepare(1), day.using(delay=1).prepare(2)])
+    )
+    sagas.shop.execute("UPDATE rowlock_job SET state = 'blocked' WHERE job = 'day' AND state = 'pending'")
+    sagas.jobs.cancel(id)
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, [*BEGUN, *INNER, *INNER_UNDONE, "refund", "release"])
+    assert sorted(job.state for job in sagas.jobs.list(job="day").items) == ["cancelled", "dead"]
+    assert [sagas.jobs.replay(state=state).count for state in ("dead", "cancelled")] == [0, 0]
+
+
+def test_a_parent_waits_for_a_child_whose_compensation_is_dead(sagas: Sagas) -> None:  # contract: U20, U21
+    sagas.failing.add("inner refund")
+    inner = sagas.declare(raising(Dead("no")), name="inner")
+    id = sagas.begin(lambda ctx: ctx.child("middle", inner.prepare()))
+    assert (sagas.end(id, 4)[::2], sagas.calls) == (("pending", "outstanding"), [*BEGUN, *INNER])
+    assert {"stuck_wait", "outstanding_compensation"} <= sagas.reported().keys()
+    sagas.failing.clear()
+    sagas.jobs.replay(job="inner")
+    assert (sagas.end(id), sagas.calls[4:]) == (("dead", "failed", "done"), [*INNER_UNDONE, "refund", "release"])
+
+
+@pytest.mark.parametrize("then", ["replay", "purge"])
+def test_a_child_that_died_of_a_step_error_keeps_its_parent_waiting(sagas: Sagas, then: str) -> None:  # contract: U21
+    @sagas.shop.job()
+    def child(ctx: Context) -> None:
+        ctx.step("work", function)
+
+    function: Any = object
+    id = sagas.begin(lambda ctx: ctx.child("middle", child.prepare()))
+    assert (sagas.end(id)[0], sagas.calls, sagas.reported()["stuck_wait"]) == ("pending", BEGUN, 1)
+    function = int
+    getattr(sagas.jobs, then)(job="child")
+    assert (sagas.end(id)[0], sagas.calls) == (("succeeded", BEGUN) if then == "replay" else ("dead", UNDONE))
+
+
+@only_logic
+def test_a_parents_replay_does_not_run_a_child_that_has_compensated(sagas: Sagas) -> None:  # contract: U22, U11
+    inner = sagas.declare(name="inner")
+
+    @sagas.shop.job()
+    def parent(ctx: Context) -> None:
+        ctx.child("inner", inner.prepare())
+
+    sagas.shop.run(id := parent.enqueue().id)
+    assert sagas.jobs.cancel(id) == "cancelled"
+    sagas.t.drain()
+    sagas.jobs.replay(id)
+    assert (sagas.end(id)[0], sagas.calls, sagas.entered) == ("dead", [*INNER, *INNER_UNDONE], 1)

@@ -1,0 +1,209 @@
+"""Changed code and a forgotten `await` stop a job before they can repeat or skip work (U12, U23, U24)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from rowlock import Context, Signal
+from support.shop import Shop, only_logic, open_shop
+
+approval = Signal[bool]("approval")
+shop = pytest.fixture(open_shop)
+pytestmark = only_logic
+STEP_ERROR = ("dead", "rowlock.errors.StepError")
+
+
+def end(shop: Shop, id: int, rounds: int = 1) -> tuple[str, str | None]:
+    return shop.run(id, rounds), shop.t.jobs.get(id).error_class
+
+
+def declare(shop: Shop, code: list[str], *, is_async: bool = False) -> Any:
+    """Declare a job that takes the steps in `code`. Those whose name begins with "wait" sleep for an hour."""
+
+    def order(ctx: Context) -> None:
+        for name in code:
+            ctx.sleep(name, "1h") if name.startswith("wait") else ctx.step(name, shop.note, name)
+
+    async def aorder(ctx: Context) -> None:
+        for name in code:
+            await (ctx.asleep(name, "1h") if name.startswith("wait") else ctx.astep(name, shop.note, name))
+
+    return shop.job()(aorder if is_async else order)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("changed", "new"),
+    [(["pay", "wait", "ship"], "pay"), (["charge", "wait more", "ship"], "wait more"), (["charge", "ship"], "ship")],
+)
+def test_a_new_step_before_the_last_wait_stops_the_job(
+    shop: Shop, changed: list[str], new: str, is_async: bool
+) -> None:
+    # contract: U12
+    code = ["charge", "wait", "ship"]
+    shop.run(id := declare(shop, code, is_async=is_async).enqueue().id)
+    old, code[:] = list(code), changed
+    assert (end(shop, id, 7), shop.calls) == (STEP_ERROR, ["charge"])
+    assert all(repr(name) in shop.t.jobs.get(id).error_summary for name in (new, "wait"))
+    code[:] = old
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["charge", "ship"])
+
+
+def test_saved_steps_can_move_or_go_and_new_ones_can_follow_the_wait(shop: Shop) -> None:  # contract: U12
+    code = ["a", "b", "c", "wait"]
+    shop.run(id := declare(shop, code).enqueue().id)
+    code[:] = ["b", "a", "wait", "d"]
+    assert (shop.run(id, 7), shop.calls) == ("succeeded", ["a", "b", "c", "d"])
+
+
+@pytest.mark.parametrize("new", ["step", "compensation", "continuation"])
+def test_a_cancel_after_a_deploy_still_compensates(shop: Shop, new: str) -> None:  # contract: U12, U21
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", shop.day.prepare(1))
+        if shop.calls and new == "step":
+            ctx.step("new", shop.note, "new")
+        elif shop.calls and new == "compensation":
+            ctx.add_compensation("new", shop.day.prepare(2))
+        elif shop.calls:
+            ctx.continue_as_new()
+        ctx.step("charge", shop.note, "charge")
+        ctx.sleep("wait", 1)
+
+    assert end(shop, id := order.enqueue().id, 2) == STEP_ERROR
+    shop.t.jobs.cancel(id)
+    assert (shop.run(id), shop.calls) == ("cancelled", ["charge", 1])
+
+
+def test_other_tasks_are_not_checked(shop: Shop) -> None:  # contract: U12
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        await asyncio.gather(*(ctx.astep(name, shop.note, name) for name in names))
+        await ctx.asleep("wait", 1)
+
+    names = ["a"]
+    shop.run(id := order.enqueue().id)
+    names.append("b")
+    assert (shop.run(id), shop.calls) == ("succeeded", ["a", "b"])
+
+
+def test_patched_keeps_old_jobs_on_the_old_branch_until_their_run_ends(shop: Shop) -> None:  # contract: U23
+    @shop.job()
+    def order(ctx: Context, name: str) -> None:
+        charge = "pay" if is_deployed and ctx.patched("rename") else "charge"
+        ctx.step(charge, shop.note, f"{name} {charge} {ctx.run_number}")
+        ctx.sleep("wait", "15m")
+        ctx.sleep("more", 1)
+        ctx.step("asks again", lambda: None) if ctx.patched("rename") == (charge == "pay") else ctx.step("", int)
+        if ctx.patched("late") and ctx.run_number == 1:
+            ctx.continue_as_new(name)
+
+    is_deployed = False
+    shop.run(old := order.enqueue("old").id)
+    is_deployed = True
+    new = order.enqueue("new").id
+    assert [shop.run(old, 8), shop.run(new)] == ["succeeded"] * 2
+    assert sorted(shop.calls) == ["new pay 1", "new pay 2", "old charge 1", "old pay 2"]
+
+
+def test_patched_is_false_for_a_job_that_has_saved_a_later_step_without_a_wait(shop: Shop) -> None:  # contract: U23
+    @shop.job(max_attempts=5)
+    async def order(ctx: Context) -> None:
+        charge = "pay" if is_deployed and await ctx.apatched("rename") else "charge"
+        await ctx.astep(charge, shop.note, charge)
+        await ctx.astep("ship", shop.note if is_deployed else shop.fail, "ship")
+
+    is_deployed = False
+    shop.run(id := order.enqueue().id)
+    is_deployed = True
+    assert (shop.run(id), shop.calls) == ("succeeded", ["charge", "ship", "ship"])
+
+
+# --- a forgotten await ----------------------------------------------------------------------------------------------
+
+
+async def _gate(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
+    with suppress(Exception):
+        if ctx.await_signal("approval", approval, timeout="3d"):
+            await pay()
+
+
+async def _tested_step(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
+    if ctx.astep("is allowed", bool):
+        await pay()
+
+
+async def _sleep(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
+    paying = pay()
+    ctx.asleep("cool off", "14d")
+    await paying
+
+
+async def _child(ctx: Context, _: object) -> None:
+    ctx.await_signal("approval", approval, timeout="3d")
+    await ctx.achildren("pay", [])
+
+
+async def _compensation(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
+    ctx.adrop_compensation("refund")
+    await pay()
+
+
+async def _return(ctx: Context, _: object) -> None:
+    ctx.await_signal("approval", approval, timeout="3d")
+
+
+async def _continuation(ctx: Context, _: object) -> None:
+    ctx.asleep("month", "30d")
+    ctx.continue_as_new()
+
+
+@pytest.mark.parametrize("code", [_gate, _tested_step, _sleep, _child, _compensation, _return, _continuation])
+def test_a_forgotten_await_is_a_step_error(shop: Shop, code: Any) -> None:  # contract: U24
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        await code(ctx, lambda: ctx.astep("pay", shop.note, "pay"))
+
+    assert (end(shop, order.enqueue().id), shop.calls) == (STEP_ERROR, [])
+
+
+def test_a_sync_handler_cannot_go_past_an_async_wait(shop: Shop) -> None:  # contract: U24
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.await_signal("approval", approval, timeout="3d")
+        ctx.step("pay", shop.note, "pay")
+
+    assert (end(shop, order.enqueue().id), shop.calls) == (STEP_ERROR, [])
+
+
+def test_steps_and_waits_can_be_created_long_before_they_are_awaited(shop: Shop) -> None:  # contract: U24
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        late = ctx.astep("late", shop.note, "late")
+        try:
+            await ctx.astep("early", shop.note, "early")
+            for wait in [ctx.achildren("none", []), ctx.asleep("wait", 1)]:
+                await wait
+            await late
+        finally:
+            late.close()
+
+    assert (shop.run(order.enqueue().id, 2), shop.calls) == ("succeeded", ["early", "late"])
+
+
+def test_a_new_run_gets_the_declared_attempts_and_timeout(shop: Shop) -> None:  # contract: U16
+    @shop.job(max_attempts=7, timeout=50)
+    def endless(ctx: Context) -> None:
+        ctx.sleep("wait", 1)
+        ctx.continue_as_new()
+
+    id = endless.enqueue().id
+    shop.execute("UPDATE rowlock_job SET max_attempts = 1, timeout_ms = 1000")
+    shop.run(id, 2)
+    assert (shop.t.jobs.get(id).max_attempts, shop.t.jobs.get(id).timeout_ms) == (7, 50_000)
