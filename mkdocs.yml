@@ -86,6 +86,7 @@ nav:
       - Results: results.md
       - Progress: progress.md
       - Durable workflows: steps.md
+      - Sagas and compensations: sagas.md
       - LLM agents: agents.md
       - Batches and callbacks: batches.md
       - Middleware and hooks: middleware.md

@@ -46,6 +46,13 @@ groups:
           summary: "Jobs in {{ $labels.job }}'s queue {{ $labels.queue }} have failed permanently"
           description: "`rowlock jobs list --state dead` lists them, and the dashboard says why."
 
+      - alert: RowlockCompensationsOutstanding
+        expr: max by (job, namespace) (rowlock_uncompensated_jobs) > 0
+        for: 5m
+        annotations:
+          summary: "{{ $value }} of {{ $labels.job }}'s workflows have stopped halfway, and aren't compensated"
+          description: "`rowlock status` names one. Replay it to go on, or cancel it to run its compensations."
+
       - alert: RowlockJobsRunTwice
         expr: >-
           sum by (job, namespace) (increase(rowlock_lost_total[15m])) > 0

@@ -138,7 +138,7 @@ def test_a_cancel_compensates_newest_first_without_the_handler(sagas: Sagas, how
 
 
 @dataclass(frozen=True)
-class Declined(Exception):  # noqa: N818
+class Declined(Exception):
     code: int
 
 

@@ -76,7 +76,8 @@ def test_a_cancel_after_a_deploy_still_compensates(shop: Shop, new: str) -> None
         ctx.step("charge", shop.note, "charge")
         ctx.sleep("wait", 1)
 
-    assert end(shop, id := order.enqueue().id, 2) == STEP_ERROR
+    id = order.enqueue().id
+    assert end(shop, id, 2) == STEP_ERROR
     shop.t.jobs.cancel(id)
     assert (shop.run(id), shop.calls) == ("cancelled", ["charge", 1])
 

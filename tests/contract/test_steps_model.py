@@ -1,8 +1,8 @@
 """Generated handlers take the same branches, wherever they are interrupted (U5, U6, U12, U20).
 
 A program is a tree of nodes. It runs once without an interruption, and then once for each of its checkpoints, with a
-crash just before that checkpoint's write. A third set of runs is cancelled after that crash, and must compensate. No run
-may take unchanged code for changed code.
+crash just before that checkpoint's write. A third set of runs is cancelled after that crash, and must compensate.
+No run may take unchanged code for changed code.
 `ROWLOCK_TEST_PROGRAMS=500` tries more programs.
 """
 

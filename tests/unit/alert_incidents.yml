@@ -57,6 +57,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="RowlockDatabaseDown", job="shop"}', value: 1}
 
+  - name: A saga has been dead for a long time, and isn't compensated
+    interval: 1m
+    input_series:
+      - {series: 'rowlock_jobs{job="shop", instance="web", state="dead"}', values: 1x40}
+      - {series: 'rowlock_uncompensated_jobs{job="shop", instance="web"}', values: 1x40}
+      - {series: 'rowlock_uncompensated_jobs{job="blog", instance="web"}', values: 0x40}
+    promql_expr_test:
+      - expr: *ever_fired
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="RowlockCompensationsOutstanding", job="shop"}', value: 1}
+
   - name: The database is read-only
     interval: 1m
     input_series:
