@@ -304,7 +304,7 @@ MUTANTS: list[Mutant] = [
         "cancel: work that completed is cancelled",
         EVERY,
         CANCEL,
-        (Change(_SETTLE, "if s.state is not State.SUCCEEDED and not _is_decided(s)", "if s.id"),),
+        (Change(_SETTLE, "(s.state is State.SUCCEEDED and may_end)", "False"),),
     ),
     Mutant(
         "cancel: what is held is carried out",

@@ -168,7 +168,7 @@ BUGS: list[Mutant] = [
     ),
     bug(
         "cancel: the request for a running job isn't written",
-        Change(f"{STORE}/admin/cancel.py", "db.dialect.note_cancels(conn, db, sorted(to_request), audit.by)", "pass"),
+        Change(f"{STORE}/admin/cancel.py", "db.dialect.note_cancels(conn, db, to_request, audit.by)", "pass"),
     ),
     bug(
         "result: jobs that are settled together get the same one",
@@ -260,7 +260,7 @@ BUGS: list[Mutant] = [
         "timeout: a retry starts beside the thread",
         Change(
             "src/rowlock/worker/attempts/attempt.py",
-            "all(self.owner.is_final(part, Cancelled() if self.cancelled else TimedOut()) for part in self.parts)",
+            "all(self.owner.is_final(part, end) for part in self.parts)",
             "True",
         ),
     ),
