@@ -14,6 +14,7 @@ import pytest
 from rowlock import App, Context, Dead, JobGroup, Retry, Signal
 from rowlock.admin.deploy import deployment_problems
 from rowlock.errors import ArgumentError, InvalidState, KeyTaken, StepFailed
+from rowlock.features.steps import continuation
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
@@ -237,7 +238,7 @@ def test_parallel_branches_add_compensations_beside_each_others_steps(sagas: Sag
 
 
 @only_logic
-@pytest.mark.parametrize("why", ["timeout", "cancel", "never ends"])
+@pytest.mark.parametrize("why", ["timeout", "cancel", "never ends", "child"])
 async def test_no_compensation_starts_beside_the_old_handler(
     app_factory: Callable[..., App], database: Database, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: U20, U21, R3
@@ -258,10 +259,12 @@ async def test_no_compensation_starts_beside_the_old_handler(
     def release() -> None:
         calls.append("release")
 
+    child = live.jobs.job(name="child", max_attempts=1, timeout=60, overrun=0.05)(stuck)
+
     @live.jobs.job(name="order", max_attempts=1, timeout=60, overrun=0.05)
     def order(ctx: Context) -> None:
         ctx.add_compensation("release", release.prepare())
-        ctx.step("stuck", stuck)
+        ctx.child("stuck", child.prepare()) if why == "child" else ctx.step("stuck", stuck)
 
     async with live.worker():
         job = order.enqueue()
@@ -514,6 +517,54 @@ def test_a_forced_cancel_drops_the_rest(sagas: Sagas, state: str) -> None:  # co
         sagas.jobs.replay(id)
 
 
+def test_a_forced_cancel_also_stops_the_compensation_that_has_begun(sagas: Sagas) -> None:  # contract: U22
+    sagas.failing.add("refund")
+    sagas.jobs.cancel(id := sagas.begin())
+    sagas.t.drain()
+    sagas.jobs.cancel(id, force=True)
+    sagas.failing.clear()
+    sagas.jobs.replay(id, restart=True)
+    assert (sagas.end(id)[0], sagas.calls) == ("pending", BEGUN * 2)
+
+
+def test_a_restart_on_an_autocommit_connection_is_one_transaction(
+    sagas: Sagas, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U22
+    sagas.jobs.cancel(id := sagas.begin())
+    sagas.t.drain()
+    monkeypatch.setattr(continuation, "restart", raising(KeyError()))
+    with sagas.shop.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn, pytest.raises(KeyError):
+        sagas.jobs.replay(id, restart=True, connection=conn)
+    assert sagas.end(id) == CANCELLED
+
+
+@only_logic
+def test_an_earlier_runs_compensation_is_no_duplicate(sagas: Sagas) -> None:  # contract: U19
+    @sagas.shop.job(dedupe_for="1d")
+    def refund() -> None:
+        sagas.calls.append("refund")
+
+    @sagas.shop.job()
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", refund.using(key="k").prepare())
+        raise Dead("no")
+
+    sagas.shop.run(id := order.enqueue().id)
+    sagas.jobs.replay(id, restart=True)
+    assert (sagas.end(id)[2], sagas.calls) == ("done", ["refund"] * 2)
+
+
+def test_a_blocked_compensation_is_reported_like_a_dead_one(sagas: Sagas) -> None:  # contract: U20, U21
+    sagas.failing.add("refund")
+    sagas.jobs.cancel(id := sagas.begin())
+    sagas.t.drain()
+    sagas.shop.execute("UPDATE rowlock_job SET state = 'blocked' WHERE job = 'undo'")
+    assert (sagas.end(id), sagas.reported()["outstanding_compensation"]) == (("dead", "cancelled", "running"), 1)
+    sagas.failing.clear()
+    sagas.jobs.replay(id)
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
+
+
 @only_logic
 def test_a_forced_cancel_of_a_compensation_lets_the_older_ones_run(sagas: Sagas) -> None:  # contract: U22
     sagas.failing.add("refund")
@@ -583,6 +634,20 @@ def test_dead_and_blocked_children_never_run_after_their_parents_compensation(sa
     assert (sagas.end(id), sagas.calls) == (CANCELLED, [*BEGUN, *INNER, *INNER_UNDONE, "refund", "release"])
     assert sorted(job.state for job in sagas.jobs.list(job="day").items) == ["cancelled", "dead"]
     assert [sagas.jobs.replay(state=state).count for state in ("dead", "cancelled")] == [0, 0]
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_a_shared_child_is_cancelled_with_its_last_parent(
+    sagas: Sagas, order: tuple[int, int]
+) -> None:  # contract: U11
+    saga = sagas.declare(lambda ctx: ctx.child("middle", sagas.shop.day.using(key="k", delay="1d").prepare(1)))
+    ids, states = [saga.enqueue().id for _ in order], list[str]()
+    sagas.t.drain()
+    for number in order:
+        sagas.jobs.cancel(ids[number])
+        assert sagas.end(ids[number]) == CANCELLED
+        states += [job.state for job in sagas.jobs.list(job="day").items]
+    assert states == ["pending", "cancelled"]
 
 
 def test_a_parent_waits_for_a_child_whose_compensation_is_dead(sagas: Sagas) -> None:  # contract: U20, U21

@@ -96,8 +96,8 @@ class StoreFeature:
         """Return those of the jobs that only `force` may cancel or purge, each with a clause that says why."""
         return {}
 
-    def give_up(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        """Stop needing these locked jobs, in the transaction that cancels or purges them with `force`."""
+    def after_force(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        """Update rows in the transaction that cancels, purges or restarts these locked jobs with `force`."""
 
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
         """Update rows that refer to these jobs, in the transaction in which an operator has made them due."""

@@ -142,6 +142,16 @@ def check_database(db: Database) -> Operation[None]:
         yield Step(lambda conn: require(conn, db))
 
 
+def atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
+    """Run `work` as a step. If the caller's connection is in autocommit mode, use a transaction of Rowlock's own."""
+
+    def unless_autocommit(conn: Connection) -> list[T]:
+        return [] if not db.in_transaction(conn) and db.dialect.enqueue.is_autocommit(conn) else [work(conn)]
+
+    done: list[T] = yield Step(unless_autocommit)
+    return done[0] if done else (yield Step(lambda conn: _do(conn, db, Step(work)), On.OWN))
+
+
 def _do(conn: Connection, db: Database, step: Step) -> Any:
     if step.on is not On.CALLER:
         return step.work(conn)

@@ -27,7 +27,7 @@ from rowlock.store.admin.records import MAX_ID
 from rowlock.store.db import SqlContext, now_in_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
-from rowlock.store.jobs.endings import is_halted
+from rowlock.store.jobs.endings import holds_up_parent
 from rowlock.store.row_format import RowFormat
 from rowlock.store.types import one_of, uncached
 
@@ -157,7 +157,7 @@ def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]
 
 # --- ending a batch -----------------------------------------------------------------------------------------------
 
-_IS_HELD_UP = f"(b.parent IS NOT NULL AND {is_halted('j')})"
+_IS_HELD_UP = f"(b.parent IS NOT NULL AND {holds_up_parent('j')})"
 _IS_READY = f"(j.id IS NULL OR (j.state {one_of(ENDED)} AND NOT {_IS_HELD_UP}))"
 
 _READY = f"""
@@ -252,7 +252,7 @@ def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> 
         return None
     [(_, enqueue)] = found
     # Wait for the newest unfinished job, which is likely to end last.
-    halted = f" OR {is_halted('j')}" if isinstance(enqueue, Parent) else ""
+    halted = f" OR {holds_up_parent('j')}" if isinstance(enqueue, Parent) else ""
     waits_for = conn.execute(
         text(
             "SELECT m.job_id FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id"

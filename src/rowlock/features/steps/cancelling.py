@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps.waking import PAGE, SCAN, make_due, waiting_parents
@@ -13,6 +13,7 @@ from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.steps import Compensation
+from rowlock.store import schema
 from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import ACTIVE, cancel_or_request
 from rowlock.store.admin.records import Filter
@@ -52,13 +53,18 @@ def cancelled_parents(conn: Connection, db: SqlContext, after: int) -> tuple[lis
     return [Parent(row.job_id, row.batch) for row in rows], last or 0
 
 
+# This leaves out a child that another batch waits for, unless the parent of that batch has given up, too.
 _CHILDREN = text(f"""
 SELECT j.id, j.state, j.headers, j.compensation, j.error_category,
        (SELECT count(*) FROM rowlock_cancel k WHERE k.id = j.id) AS requests
   FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
- WHERE m.batch = :batch AND m.job_id > :after AND j.state <> 'succeeded' AND NOT EXISTS (
+ WHERE m.batch = :batch AND m.job_id > :after AND j.state <> 'succeeded'
+   AND (NOT {IS_CLOSED} OR EXISTS (SELECT 1 FROM rowlock_step s WHERE s.job_id = j.id AND s.kind = 'children'))
+   AND NOT EXISTS (
        SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch
-        WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL)
+        WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL AND NOT EXISTS (
+              SELECT 1 FROM rowlock_job p WHERE p.id = b.parent
+                 AND (p.state = 'cancelled' OR p.compensation <> '{Compensation.OUTSTANDING}')))
  ORDER BY m.job_id LIMIT {PAGE}""")
 _WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch = :batch")
 
@@ -85,8 +91,14 @@ class _Page(NamedTuple):
 
 def _cancel_page(conn: Connection, db: Database, parent: Parent, after: int) -> _Page:
     rows = fetch(conn, _CHILDREN, {"batch": parent.batch, "after": after})
-    # A job that existed already, with a child's key, has another batch in its headers, or none.
-    own = [row for row in rows if batch_id(headers_of(row.headers)) == parent.batch]
+    # A job that existed already, with a child's key, has another batch in its headers, or none. It goes on, unless it
+    # was created as a child, too.
+    created_in = {row.id: batch_id(headers_of(row.headers)) for row in rows}
+    of_children = {parent.batch}
+    if others := sorted({id for id in created_in.values() if id is not None} - of_children):
+        batch = schema.batch.c
+        of_children.update(conn.scalars(select(batch.id).where(batch.id.in_(others), batch.parent.is_not(None))))
+    own = [row for row in rows if created_in[row.id] in of_children]
     states, audit = {row.id: row.state for row in own if _needs_cancel(row)}, AuditContext({"parent": parent.id}, None)
     has_cancelled = bool(states and cancel_or_request(conn, db, states, audit, None, Filter()).changed)
     return _Page([row.id for row in own], rows[-1].id if len(rows) == PAGE else None, has_cancelled)

@@ -138,7 +138,7 @@ def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint
     with db.transaction(conn):
         reopen(conn, step.batch)
         if replay is not None:
-            replay_failed(conn, db, step.batch, replay)
+            replay_failed(conn, db, step.batch, replay, (State.DEAD, State.CANCELLED))
         sql.save(conn, db, parent, step)
 
 
@@ -147,8 +147,8 @@ def reopen(conn: Connection, batch: int) -> None:
     conn.execute(schema.batch.update().where(schema.batch.c.id == batch).values(ended_at=None, waits_for=None))
 
 
-def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) -> None:
-    """Replay the dead and cancelled jobs of a batch, except those that have compensated. Raises `StillCancelling`."""
+def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, states: Sequence[State]) -> None:
+    """Replay a batch's jobs in these states, except those that have compensated. Raises `StillCancelling`."""
     member, dialect = schema.batch_job.c, db.dialect
     ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
@@ -156,7 +156,7 @@ def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay) ->
         asked = sorted(cancel_requested(conn, db, part))
         if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.RUNNING))):
             raise StillCancelling
-        failed = dialect.select_jobs(f"id, job, {dialect.quoted('key')}", part, State.DEAD, State.CANCELLED)
+        failed = dialect.select_jobs(f"id, job, {dialect.quoted('key')}", part, *states)
         failed += f" AND NOT {IS_CLOSED}"
         wanted = {row.id for row in fetch(conn, uncached(failed))}
         rows = fetch(conn, uncached(f"{failed} {dialect.skip_locked()}"))

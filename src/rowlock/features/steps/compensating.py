@@ -64,7 +64,7 @@ SELECT j.id FROM {_compensating(db)} AND j.id > :after AND (
        SELECT count(*) FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch
          JOIN rowlock_job c ON c.id = m.job_id
         WHERE s.job_id = j.id AND s.kind = '{StepKind.COMPENSATION}' AND s.status <> '{StepStatus.AGAIN}'
-          AND c.state IN ('pending', 'running', 'blocked')) = 0
+          AND c.state IN ('pending', 'running')) = 0
  ORDER BY j.id LIMIT {PAGE}"""
     ids = list(conn.execute(text(statement), {"after": after}).scalars())
     return ids, ids[-1] if len(ids) == PAGE else 0
@@ -78,7 +78,7 @@ def advance(conn: Connection, db: Database, id: int, replay: Replay) -> Advanced
         waits = (_s.job_id == id, _s.kind.in_(sorted(WAITS)), _s.status == StepStatus.WAITING.value)
         conn.execute(schema.step.update().where(*waits).values(status=StepStatus.CANCELLED.value))
         owed = select(schema.step).where(_s.job_id == id, _IS_COMPENSATION, _s.status.in_(sorted(OWED)))
-        for row in fetch(conn, owed.order_by(_s.number.desc()).limit(2)):
+        while row := conn.execute(owed.order_by(_s.number.desc()).limit(1)).first():
             if not (readable := ROW_FORMAT.read(db, [row])):
                 return _end(conn, db, job, f"compensation {row.name!r} can't be read")
             step = readable[0][1]
@@ -87,8 +87,7 @@ def advance(conn: Connection, db: Database, id: int, replay: Replay) -> Advanced
             if child is None or child.state != State.SUCCEEDED:
                 return _go_on(conn, db, job, step, child, replay)
             _mark(conn, db, id, step, StepStatus.DONE)
-        # After a second one that has succeeded, more can follow.
-        return Advanced() if fetch(conn, owed.limit(1)) else _end(conn, db, job, None)
+        return _end(conn, db, job, None)
 
 
 def halt(conn: Connection, db: Database, id: int, problem: str) -> Advanced | None:
@@ -105,7 +104,7 @@ def _lock(conn: Connection, db: Database, id: int) -> Any:
 def _go_on(conn: Connection, db: Database, job: Any, step: Checkpoint, child: Any, replay: Replay) -> Advanced | None:
     """Go on with a compensation that hasn't succeeded. It has the status `again` only after a replay of the job."""
     if step.status is StepStatus.WAITING:
-        if child is not None and child.state not in {State.DEAD, State.CANCELLED}:
+        if child is not None and child.state in {State.PENDING, State.RUNNING}:
             return None
         _mark(conn, db, job.id, step, StepStatus.AGAIN)
         how = "is gone" if child is None else f"is {child.state} (job {child.id})"
@@ -113,7 +112,7 @@ def _go_on(conn: Connection, db: Database, job: Any, step: Checkpoint, child: An
     if child is None or step.batch is None:
         return _start(conn, db, job, step)
     try:
-        children.replay_failed(conn, db, step.batch, replay)
+        children.replay_failed(conn, db, step.batch, replay, replay.states)
     except children.StillCancelling:
         return None
     children.reopen(conn, step.batch)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.features.steps import cancelling, compensating
 from rowlock.features.steps.compensating import Advanced
 from rowlock.model.batches import HEADER
@@ -73,14 +73,15 @@ class Compensator(Service):
     async def _stop_children(self, id: int) -> tuple[bool, bool]:
         """Cancel a job's descendants. Return whether all have stopped, and whether this has cancelled any."""
         batches = await self.query(self.db.aread(cancelling.failed_batches, [id]))
-        has_stopped, has_cancelled = True, False
+        has_stopped, has_cancelled, seen = True, False, set(batches)
         while batches:
             parent, after = batches.pop(), 0
             while after is not None:
                 page = await self.query(self.db.arun(cancelling.stop_children, parent, after))
                 has_stopped &= page.has_stopped
                 has_cancelled |= page.has_cancelled
-                batches += page.below
+                batches += [each for each in page.below if each not in seen]  # keys can make a cycle
+                seen.update(page.below)
                 after = page.after
         return has_stopped, has_cancelled
 
@@ -88,8 +89,10 @@ class Compensator(Service):
         db = self.db
         try:
             return await self.query(db.arun(compensating.advance, id, Replay(db, KnownVersions(self._context.app, db))))
-        except (DBAPIError, EnqueueValueError) as error:
+        except (DBAPIError, EnqueueBusy, EnqueueValueError) as error:
             errors = db.dialect.errors
+            if isinstance(error, EnqueueBusy) or errors.is_lock_timeout(error):
+                return None  # an open transaction has the compensation's key, and must not hold up the other jobs
             if isinstance(error, DBAPIError) and (errors.is_transient(error) or not errors.is_statement_fault(error)):
                 raise
             problem = f"the database has refused its next compensation ({type(error).__name__})"

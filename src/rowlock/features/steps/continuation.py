@@ -62,9 +62,7 @@ def _following(stored: object) -> tuple[int, str]:
     """Return the number and the headers of the run that follows the one with these headers."""
     headers = headers_of(stored)
     number = run_number(headers) + 1
-    return number, json.dumps(
-        {**headers, RUN_HEADER: str(number)}, separators=(",", ":")
-    )  # ASCII, for a caller's session
+    return number, json.dumps({**headers, RUN_HEADER: str(number)}, ensure_ascii=False, separators=(",", ":"))
 
 
 _RESET = (

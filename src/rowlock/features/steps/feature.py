@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from sqlalchemy import ColumnElement, Table, and_, func, select
 from sqlalchemy.engine import Connection
@@ -60,8 +60,8 @@ class StepsFeature(Feature):
         return outstanding.needs(conn, db, job_ids)
 
     @override
-    def give_up(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        outstanding.drop(conn, db, job_ids)
+    def after_force(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
+        outstanding.drop(conn, cast("Database", db), job_ids)
 
     @override
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:

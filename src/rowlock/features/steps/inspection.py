@@ -25,7 +25,7 @@ from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, no_record
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.endings import IS_DEFERRED, is_halted
+from rowlock.store.jobs.endings import IS_DEFERRED, holds_up_parent
 from rowlock.store.types import as_str
 
 MAX_SIGNALS = 100
@@ -228,7 +228,7 @@ SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.
     halted = f"""
 SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for
   JOIN rowlock_job p ON p.id = b.parent
- WHERE b.ended_at IS NULL AND p.state = 'pending' AND {is_halted("c")} ORDER BY p.id"""
+ WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")} ORDER BY p.id"""
     # A parent can be stuck only if its batch has ended, or waits for another parent.
     suspects = f"""
 SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
@@ -245,7 +245,7 @@ SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
         advice = "Deploy code that can run the child, then replay it. If you purge it, it counts as failed."
         yield _problem(db, found, "for a blocked child", advice, ("explain", found[0].child))
     if found := fetch(conn, text(halted)):
-        advice = "Fix the child and replay it. If you cancel or purge it instead, it counts as failed."
+        advice = "Fix the child and replay it. To give up instead, cancel its parent."
         yield _problem(db, found, "for a dead child", advice, ("explain", found[0].child))
     if found := _in_cycles(parents):
         advice = "A child has the same key as a job that waits for it, so neither can finish. Cancel one of these jobs."

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 import msgspec
 
 from rowlock.errors import RowlockError, StepError
@@ -51,7 +53,8 @@ class Marking:
                 return
             yield from journal.go_on(name, kind, self._caught)
         job, request = call.job, self._app._events.enqueuing(call)
-        value = StoredCall(**msgspec.structs.asdict(job._insert_policy), request=request).encode()
+        # Without `dedupe_for`, or the compensation of an earlier run would count for this one.
+        value = StoredCall(job.name, job._names, job.max_attempts, job._timeout_ms, 0, request).encode()
         journal.check_size(name, value)
         yield from save_for_enqueue(journal.db, {job._parameters.fingerprint: job._parameters.schema}, None)
         journal.note_compensation()
@@ -59,7 +62,7 @@ class Marking:
 
     def _check(self, call: Call) -> None:
         record = self._journal.record
-        if not isinstance(call, Call):
+        if not isinstance(cast("object", call), Call):
             raise StepError(
                 f"Compensation {self._name!r} got {shown(call)}. Pass a call, such as refund.prepare(order)."
             )

@@ -17,6 +17,9 @@ from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas, schema
+from rowlock.store.admin.audit import AuditContext
+from rowlock.store.admin.cancel import ACTIVE, cancel_or_request
+from rowlock.store.admin.records import Filter
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.database import Database
 from rowlock.store.db import SqlContext
@@ -45,11 +48,20 @@ def needs(conn: Connection, db: SqlContext, ids: Sequence[int]) -> dict[int, str
     }
 
 
-def drop(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
-    """Drop the compensations that these jobs run. The older ones then go on without them."""
+def drop(conn: Connection, db: Database, ids: Sequence[int]) -> None:
+    """Drop the compensations that these jobs run, and cancel the jobs that run their own."""
     for row in _run_by(conn, db, ids):
+        conn.execute(
+            select(schema.job.c.id).where(schema.job.c.id == row.job_id).with_for_update()
+        )  # as `advance` does
         change = schema.step.update().where(_s.job_id == row.job_id, _s.batch == row.batch)
         conn.execute(change.values(status=StepStatus.DROPPED.value))
+    begun = f"""
+SELECT c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch
+  JOIN rowlock_job c ON c.id = m.job_id
+ WHERE s.job_id {db.dialect.in_ids(ids)} AND s.kind = '{StepKind.COMPENSATION}' AND c.state {one_of(ACTIVE)}"""
+    if states := {row.id: row.state for row in fetch(conn, uncached(begun))}:
+        cancel_or_request(conn, db, states, AuditContext({"force": True}, None), None, Filter())
 
 
 def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, object]] | None:
@@ -74,12 +86,12 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, obj
 
 def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     """Report the dead and blocked jobs that have outstanding compensations."""
-    count, oldest = endings.halted(conn, db)
+    count, oldest = endings.uncompensated(conn, db)
     if count:
         yield Problem(
             ProblemKind.OUTSTANDING_COMPENSATION,
             f"{counted(count, 'dead or blocked job')} with outstanding compensations: job {oldest}",
-            "Their work is half done. Fix the cause and replay them, or cancel them to run their compensations.",
+            "Their work is half done. Fix the cause and replay them, or cancel those that haven't begun to compensate.",
             ("jobs", "explain", str(oldest), *db.database_option),
             count=count,
             job_id=oldest,

@@ -30,7 +30,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import endings
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.operation import On, Operation, Step, atomically
 from rowlock.store.types import uncached
 
 BATCH = 200
@@ -210,7 +210,9 @@ def _batch(
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
-    written: _Written = yield Step(lambda conn: _write(conn, change, filter, held, entry, audit, dry_run=dry_run))
+    written = yield from atomically(
+        change.db, lambda conn: _write(conn, change, filter, held, entry, audit, dry_run=dry_run)
+    )
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
         yield Step(lambda conn: forget(conn, change.db, late))
     return written
@@ -267,10 +269,7 @@ def _check(conn: Connection, change: Change, id: int) -> None:
 
 
 def _columns(db: SqlContext) -> str:
-    facts = (
-        f"payload = '' AS lacks_arguments, {endings.MAY_NOT_END} AS may_not_end, {endings.IS_DEFERRED} AS is_deferred,"
-        f" {endings.IS_CLOSED} AS is_closed"
-    )
+    facts = f"payload = '' AS lacks_arguments, {endings.FACTS}"
     return ", ".join([*(db.dialect.quoted(name) for name in _COLUMNS), facts])
 
 

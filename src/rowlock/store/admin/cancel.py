@@ -13,7 +13,6 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.model.steps import Compensation
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.bulk import (
     BulkResult,
@@ -33,7 +32,7 @@ from rowlock.store.feature import needed
 from rowlock.store.jobs import endings
 from rowlock.store.jobs.cancel_requests import AS_CANCELLED
 from rowlock.store.jobs.freed_keys import remember
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.operation import On, Operation, Step, atomically
 from rowlock.store.types import uncached
 
 ACTIVE = (State.PENDING, State.RUNNING)
@@ -70,13 +69,14 @@ def cancel_one(
         raise KeyTaken(id, result.conflicts[id])
     if (row := (yield from _current(db, [id])).get(id)) is None:
         raise no_record(db, id)
-    if row.state == State.CANCELLED or (row.compensation is not None and _effect(row, force=force) is None):
+    if row.state == State.CANCELLED or (
+        (row.is_deferred or row.is_closed) and row.state != State.RUNNING and not force
+    ):
         return State(row.state)
     if _effect(row, force=force) is None:
         why = f"it is {row.state}. Only pending or running jobs can be cancelled."
     else:
-        refusals: dict[int, str] = yield Step(lambda conn: needed(conn, db, [id]))
-        why = refusals.get(id, "another transaction is changing it. Try again.")
+        why = (yield from _needed(db, [id])).get(id, "another transaction is changing it. Try again.")
     raise InvalidState(f"Job {id} can't be cancelled, because {why}")
 
 
@@ -110,12 +110,11 @@ def cancel_all(
 
 def _effect(row: Any, *, force: bool) -> State | None:
     """Return the state that a cancel gives a job, or None if it changes nothing."""
-    owes = row.compensation in {Compensation.OUTSTANDING, Compensation.RUNNING}
     if row.state == State.RUNNING:
         return State.RUNNING
-    if owes and not force:
-        return State.PENDING if row.compensation == Compensation.OUTSTANDING else None
-    return State.CANCELLED if owes or row.state == State.PENDING else None
+    if row.may_not_end and not force:
+        return None if row.is_deferred else State.PENDING
+    return State.CANCELLED if row.may_not_end or row.state == State.PENDING else None
 
 
 def _batch(
@@ -124,12 +123,21 @@ def _batch(
     rows = yield from _current(db, ids)
     planned = {id: state for id, row in rows.items() if (state := _effect(row, force=force)) is not None}
     if planned and not force:
-        refused: dict[int, str] = yield Step(lambda conn: needed(conn, db, sorted(planned)))
+        refused = yield from _needed(db, sorted(planned))
         planned = {id: state for id, state in planned.items() if id not in refused}
     if dry_run or not planned:
         return CancelResult(planned, entry)
     states = {id: rows[id].state for id in planned}
-    return (yield Step(lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force)))
+    return (
+        yield from atomically(db, lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force))
+    )
+
+
+def _needed(db: Database, ids: list[int]) -> Operation[dict[int, str]]:
+    found: dict[int, str] = yield Step(lambda conn: needed(conn, db, ids))
+    if db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
+        found.update((yield Step(lambda conn: needed(conn, db, ids), On.OUTSIDE_SNAPSHOT)))
+    return found
 
 
 def _current(db: Database, ids: list[int]) -> Operation[Rows]:
@@ -147,7 +155,7 @@ def _rows(conn: Connection, db: Database, ids: Collection[int], *, lock: bool = 
     """Return the jobs' rows. With `lock`, lock them, and skip those that are locked."""
     if not ids:
         return {}
-    jobs = db.dialect.select_jobs(f"id, job, {db.dialect.quoted('key')}, state, compensation", sorted(ids))
+    jobs = db.dialect.select_jobs(f"id, job, {db.dialect.quoted('key')}, state, {endings.FACTS}", sorted(ids))
     statement = f"{jobs} ORDER BY id {db.dialect.skip_locked()}" if lock else jobs
     return {row.id: row for row in fetch(conn, uncached(statement))}
 
@@ -170,19 +178,13 @@ def cancel_or_request(
     effects |= {id: State.RUNNING for id in matches - locked.keys() if states[id] in ACTIVE}
     changed = {id: state for id, state in effects.items() if state is not None}
     if force:
-        _give_up(conn, db, sorted(changed.keys() & locked.keys()))
-    ending = [id for id, state in changed.items() if state is State.CANCELLED]
+        endings.allow(conn, db, sorted(changed.keys() & locked.keys()))
+    _end(conn, db, ending := [id for id, state in changed.items() if state is State.CANCELLED])
     deferred = [locked[id] for id, state in changed.items() if state is State.PENDING]
-    pending = [row.id for row in deferred if row.state == State.PENDING]
-    if _end(conn, db, ending) + endings.defer(conn, db, pending, ErrorCategory.CANCELLED) < len(ending) + len(pending):
-        # In autocommit mode the row locks were released before the UPDATE, so some jobs may have changed.
-        for id, row in _rows(conn, db, [*ending, *pending]).items():
-            if row.state != State.CANCELLED and row.compensation != Compensation.RUNNING:
-                del changed[id]
-                changed |= {id: State.RUNNING} if row.state in ACTIVE else {}
+    endings.defer(conn, db, [row.id for row in deferred if row.state == State.PENDING], ErrorCategory.CANCELLED)
     conflicts = _reopen(conn, db, [row for row in deferred if row.state != State.PENDING])
     changed = {id: state for id, state in changed.items() if id not in conflicts}
-    remember(conn, db, [id for id, state in changed.items() if state is State.CANCELLED])
+    remember(conn, db, ending)
     if to_request := sorted(id for id, state in changed.items() if state is State.RUNNING):
         db.dialect.note_cancels(conn, db, to_request, audit.by)
     if changed:
@@ -190,23 +192,11 @@ def cancel_or_request(
     return CancelResult(changed, entry, conflicts)
 
 
-def _give_up(conn: Connection, db: Database, ids: Sequence[int]) -> None:
-    """Let locked jobs end, whatever is outstanding."""
-    if ids:
-        statement = db.dialect.update_jobs(f"compensation = '{Compensation.DROPPED}'", ids)
-        conn.execute(uncached(f"{statement} AND {endings.MAY_NOT_END}"))
-        for feature in db.features:
-            feature.give_up(conn, db, ids)
-
-
-def _end(conn: Connection, db: Database, ids: Sequence[int]) -> int:
-    """Cancel jobs that this transaction has locked. Return how many changed."""
-    if not ids:
-        return 0
-    # The clock is read after the locks are held (L2).
-    change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
-    statement = db.dialect.update_jobs(change, sorted(ids), State.PENDING, *DEAD_LETTERS)
-    return conn.execute(uncached(f"{statement} AND ({endings.MAY_NOT_END}) IS NOT TRUE"), db.now_params()).rowcount
+def _end(conn: Connection, db: Database, ids: Sequence[int]) -> None:
+    """Cancel jobs that this transaction has locked."""
+    if ids:  # the clock is read after the locks are held (L2)
+        change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
+        conn.execute(uncached(db.dialect.update_jobs(change, sorted(ids))), db.now_params())
 
 
 def _reopen(conn: Connection, db: Database, rows: Sequence[Any]) -> Mapping[int, int]:

@@ -19,6 +19,7 @@ from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.database import Database
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
+from rowlock.store.jobs import endings
 from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.types import JobVersion, uncached
 
@@ -92,6 +93,8 @@ class Replay(RunAgain):
         more = f"{DUE_AGAIN}, {_RESET_ATTEMPTS}, {_FORGET_CANCEL}"
         made = Requeue(self.db, more, held, dry_run=dry_run).run(conn, rows)
         if made.ids and not dry_run:
+            if self.force:
+                endings.allow(conn, self.db, made.ids)
             for feature in self.db.features:
                 feature.after_replay(conn, self.db, made.ids, restart=self._restart)
         return made
@@ -123,8 +126,8 @@ class Purge(Change):
         if ids and not dry_run:
             dialect = self.db.dialect
             still = dialect.is_still(*DEAD_LETTERS)
-            for feature in self.db.features if self.force else ():
-                feature.give_up(conn, self.db, ids)
+            if self.force:
+                endings.allow(conn, self.db, ids)
             for feature in self.db.features:
                 feature.before_delete(conn, self.db, ids)
             conn.execute(uncached(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))

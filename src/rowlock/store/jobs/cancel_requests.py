@@ -88,17 +88,13 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
     if not (ids := lock_requests(conn, db, loose)):
         return []
     # Lock the jobs too, so that they can't be replayed meanwhile.
-    columns = (
-        f"id, job, queue, attempt, state, error_category, {RUNNING_TOKEN} AS token,"
-        f" {endings.IS_DEFERRED} AS is_deferred, {endings.IS_CLOSED} AS is_closed"
-    )
+    columns = f"id, job, queue, attempt, state, error_category, {RUNNING_TOKEN} AS token, {endings.FACTS}"
     jobs = f"{db.dialect.select_jobs(columns, ids)} AND NOT {_held(db)} {db.dialect.skip_locked()}"
     rows = fetch(conn, uncached(jobs), db.now_params())
-    owing = endings.may_not_end(conn, db, [row.id for row in rows])
-    stopped = [row for row in rows if not _keeps_state(row, may_end=row.id not in owing)]
+    stopped = [row for row in rows if not _keeps_state(row)]
     save(conn, db, [row.id for row in stopped if row.state == State.RUNNING], LOST)
-    deferred = [row.id for row in stopped if row.id in owing]
-    ending = [row for row in stopped if row.id not in owing]
+    deferred = [row.id for row in stopped if row.may_not_end]
+    ending = [row for row in stopped if not row.may_not_end]
     # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the token
     # of a settled job, and clear that of a running one (L1).
     clear = "token = CASE WHEN state = 'running' THEN NULL ELSE token END"
@@ -117,9 +113,9 @@ def _held(db: SqlContext) -> str:
     return f"({db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.scan_now(db)})"
 
 
-def _keeps_state(row: Any, *, may_end: bool) -> bool:
+def _keeps_state(row: Any) -> bool:
     if row.state in {State.PENDING, State.RUNNING}:
         return bool(row.is_deferred)
     if row.state == State.DEAD and (row.error_category == ErrorCategory.REJECTED or row.is_closed):
         return True
-    return not may_end or row.state in {State.SUCCEEDED, State.CANCELLED}
+    return bool(row.may_not_end) or row.state in {State.SUCCEEDED, State.CANCELLED}

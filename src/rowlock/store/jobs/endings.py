@@ -6,7 +6,7 @@ and ends it. Settlement, rescue and cancel all ask here.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
@@ -26,12 +26,14 @@ IS_DEFERRED = f"coalesce(compensation, '') = '{Compensation.RUNNING}'"
 """The condition for a job whose end has been deferred. Nothing may make it due, because its handler must not run."""
 IS_CLOSED = f"coalesce(compensation, '') IN ('{Compensation.DONE}', '{Compensation.DROPPED}')"
 """The condition for a job that only a restart can run again."""
+FACTS = f"{MAY_NOT_END} AS may_not_end, {IS_DEFERRED} AS is_deferred, {IS_CLOSED} AS is_closed"
+"""These conditions as columns of a SELECT."""
 ON_SUCCESS = "compensation = NULL"
 """The SET clause of a success, which drops what is outstanding."""
 
 
-def is_halted(job: str) -> str:
-    """Return the condition that the job with this alias is dead, but waits for a person. Its parent waits, too."""
+def holds_up_parent(job: str) -> str:
+    """Return the condition that the job with this alias is dead, but that its parent must wait for a person."""
     return f"""({job}.state = 'dead' AND CASE coalesce({job}.compensation, '')
   WHEN '{Compensation.RUNNING}' THEN 1 WHEN '{Compensation.DONE}' THEN 0 WHEN '{Compensation.DROPPED}' THEN 0
   ELSE CASE WHEN {job}.error_class = '{class_path(StepError)}' THEN 1
@@ -47,7 +49,7 @@ def may_not_end(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[i
     return found
 
 
-def halted(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
+def uncompensated(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
     """Return the number of dead or blocked jobs that may not end, and the id of the oldest."""
     statement = f"SELECT count(*), min(id) FROM rowlock_job WHERE {MAY_NOT_END} AND state IN ('dead', 'blocked')"
     count, oldest = conn.execute(text(statement)).one()
@@ -63,9 +65,16 @@ def deferral(db: SqlContext, category: ErrorCategory | None) -> str:
     return change if category is None else f"{change}, error_category = '{category}'"
 
 
-def defer(conn: Connection, db: SqlContext, ids: Collection[int], category: ErrorCategory | None = None) -> int:
-    """Defer the end of locked, pending jobs. Return how many changed."""
-    if not ids:
-        return 0
-    statement = db.dialect.update_jobs(f"{deferral(db, category)}, {UNPARK}", sorted(ids), "pending")
-    return conn.execute(uncached(f"{statement} AND {MAY_NOT_END}")).rowcount
+def defer(conn: Connection, db: SqlContext, ids: Collection[int], category: ErrorCategory | None = None) -> None:
+    """Defer the end of locked, pending jobs."""
+    if ids:
+        conn.execute(uncached(db.dialect.update_jobs(f"{deferral(db, category)}, {UNPARK}", sorted(ids), "pending")))
+
+
+def allow(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Let locked jobs end, whatever is outstanding, because an operator has used `force`."""
+    if ids:
+        statement = db.dialect.update_jobs(f"compensation = '{Compensation.DROPPED}'", ids)
+        conn.execute(uncached(f"{statement} AND {MAY_NOT_END}"))
+        for feature in db.features:
+            feature.after_force(conn, db, ids)

@@ -245,22 +245,23 @@ def _explain(
     results: list[SettleResult] = []
     for settlement in settlements:
         id_ = settlement.id
-        if own.get(id_) == State.PENDING and settlement.state is not State.PENDING:
+        if id_ in own and own[id_].is_deferred:
             results.append(SettleResult.DEFERRED)
         elif id_ in done or id_ in own:
-            turned = id_ in cancelled if id_ in done else own[id_] == State.CANCELLED
+            turned = id_ in cancelled if id_ in done else own[id_].state == State.CANCELLED
             results.append(SettleResult.CANCELLED if turned and not _is_decided(settlement) else SettleResult.SETTLED)
         else:
             results.append(SettleResult.BUSY if id_ in busy else SettleResult.LOST)
     return results
 
 
-def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:
-    """Return the state by id of each job that an earlier try settled: no longer running, but with the same token."""
+def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, Any]:
+    """Return the row by id of each job that an earlier try settled: no longer running, but with the same token."""
     if not pairs:
         return {}
     tokens = dict(pairs)
     statement = uncached(
-        f"SELECT id, token, state FROM rowlock_job WHERE id {db.dialect.in_ids(list(tokens))} AND state <> 'running'"
+        f"SELECT id, token, state, {endings.FACTS} FROM rowlock_job"
+        f" WHERE id {db.dialect.in_ids(list(tokens))} AND state <> 'running'"
     )
-    return {row.id: row.state for row in conn.execute(statement) if tokens[row.id] == row.token}
+    return {row.id: row for row in conn.execute(statement) if tokens[row.id] == row.token}

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from rowlock.model.context import Context, ProcessContext, StopReason
+from rowlock.model.batches import batch_id
+from rowlock.model.context import Context, ProcessContext, StopReason, headers_of
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
@@ -324,7 +325,7 @@ class Attempt:
     def _on_overrun(self) -> None:
         """Handle a handler that outlived its grace period. Its slot stays taken until it exits.
 
-        If a retry follows, or the job may not end, the worker keeps its claim, so that nothing runs beside the handler.
+        If something follows the attempt, the worker keeps its claim, so that nothing runs beside the handler.
         """
         if self.closed or self.ended is not None:
             return
@@ -341,7 +342,9 @@ class Attempt:
         self.owner.overran(self)
 
     def _ends_at_once(self, end: End) -> bool:
-        return Fact.MAY_NOT_END not in self.facts and all(self.owner.is_final(part, end) for part in self.parts)
+        """Return whether nothing follows this outcome: no retry, no deferred end, and no batch's callback or parent."""
+        is_awaited = Fact.MAY_NOT_END in self.facts or batch_id(headers_of(self.record.headers)) is not None
+        return not is_awaited and all(self.owner.is_final(part, end) for part in self.parts)
 
     def stop_waiting(self, *, abandoned: bool = False) -> None:
         """Settle the attempt if its handler outlived its grace period, and still runs."""

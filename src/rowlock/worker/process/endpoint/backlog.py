@@ -116,7 +116,7 @@ class Backlog:
 
 def _read(conn: Connection, db: Database) -> _Reading:
     alive = 0 if db.tenant is not None else sum(each.is_alive for each in workers.list_(conn, db))
-    return _Reading(list(counts(conn, db, STATES)), alive, endings.halted(conn, db)[0])
+    return _Reading(list(counts(conn, db, STATES)), alive, endings.uncompensated(conn, db)[0])
 
 
 def _tenant_metrics(tenants: Collection[str], readings: Mapping[str, _Reading]) -> list[Metric]:
