@@ -23,7 +23,8 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=4g # tests kill process trees, and keep throw-away servers in /dev/shm
-    timeout-minutes: 15
+    # On two cores, `postgresql` takes up to 17 minutes. Installing the packages, MySQL and .venv takes a few more.
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
