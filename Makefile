@@ -64,7 +64,7 @@ $(STAMP): pyproject.toml requirements-dev.txt .ci/venv
 
 PACKAGES_demo = --editable .
 PACKAGES_demo-web = --editable '.[web]'
-PACKAGES_docs = zensical==0.1.6 mkdocstrings-python==2.0.11 ruff
+PACKAGES_docs = zensical==0.1.6 mkdocstrings-python==2.0.11 markdownify ruff
 PACKAGES_dist = uv twine 'readme-renderer[md]'
 
 .venvs/%/.installed: pyproject.toml requirements-dev.txt .ci/venv Makefile
@@ -166,6 +166,7 @@ demo: .venvs/demo$(WEB)/.installed
 
 docs: .venvs/docs/.installed
 	PATH="$(abspath $(<D)/bin):$$PATH" $(<D)/bin/zensical build --clean --strict
+	$(<D)/bin/python .ci/site
 
 ONLY := dashboard demo
 pictures: $(ONLY:%=pictures-%)

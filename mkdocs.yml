@@ -4,6 +4,7 @@ site_description: Background jobs and durable workflows in the database you alre
 docs_dir: docs
 site_dir: site
 theme:
+  custom_dir: .ci/theme
   language: en
   logo: assets/mark.svg
   favicon: assets/mark.svg
@@ -18,7 +19,6 @@ theme:
     - navigation.footer
     - navigation.instant
     - navigation.top
-    - search.highlight
     - toc.follow
 extra_css:
   - assets/site.css
@@ -33,13 +33,7 @@ markdown_extensions:
   - toc:
       permalink: true
 plugins:
-  - search:
-      # The search needs every word to match, and has no stop words, synonyms or stemmer. So more counts as a separator, in pages and queries.
-      # Line by line: punctuation; filler words; "task" beside other words than "id", because the guides say "job"; and endings.
-      separator: "[\\s\\-_,:;!?=\\[\\]()\\\\\"`/]+|\\.(?!\\d)\
-        |\\b(?:[Aa]n?|[Tt]he|[Hh]ow|[Ww]hat|[Ww]hy|[Dd]o|[Dd]oes|[Cc]an|[Ii]s|[Aa]re|I|it|my|if|and|or|to|of|in|on|at|by|for|with)(?![\\w'])\
-        |(?<=\\w )tasks?\\b(?! id)|\\b[Tt]asks?(?= \\w)(?! id)\
-        |(?<=[A-Za-z]{4})(?:ion(?:s|ing)?|ing|ie[sd]|e[sd]?|y)\\b|(?<=[A-Za-z]{2}[a-rt-z])s\\b"
+  - search # docs/assets/search.js ranks its sections
   - mkdocstrings:
       handlers:
         python:

@@ -1,0 +1,190 @@
+// The site's search. The theme's dialog starts this worker, and sends it the sections of search.json and each query.
+// It ranks with BM25F (Robertson and Zaragoza, "The Probabilistic Relevance Framework", 2009), so no word has to match.
+// contributing/site.md says how to measure a change.
+"use strict";
+
+const LOAD = 0, READY = 1, QUERY = 2, RESULT = 3; // the theme's messages
+const MAX_HITS = 20;
+const SATURATION = 3; // BM25's k1
+const RARITY = 0.3; // the exponent of its IDF. In so few pages, the rarest words of a question are seldom its subject
+// `links` has the texts of all links to a section. They describe it in other words than its own.
+const FIELDS = {
+  title: { weight: 4, byLength: 0.4 },
+  links: { weight: 1.5, byLength: 0.4 },
+  page: { weight: 1.5, byLength: 0.2 },
+  prose: { weight: 1, byLength: 0.9 },
+  code: { weight: 0.3, byLength: 0.5 },
+};
+// Factors for a score.
+const PAIR = 0.25; // two words in the query's order
+const IN_HEADING = 0.6; // a word that is in a section's heading, but in no page's title
+const INCIDENTAL = 0.45; // a word that is in neither
+const GUESS = 0.5; // a completed or corrected word
+const WHOLE_PAGE = 0.6; // the match of the section's page
+const SAME_PAGE = 0.9; // each further hit of a page
+
+const STOP_WORDS = new Set(
+  `a about above actually all also am an and any anyone anything are as at be because been being best but by can cannot could
+  did do does doing done ever exactly for from get gets getting got had has have having he hello help here hi how i if in into is it
+  its just know like may me might my need of on or our please possibility possible question really she should so some someone
+  something such than thanks that the their them then there these they thing this those to too us use used using very want was way
+  ways we were what when where whether which who why will with would you your`.split(/\s+/),
+);
+const ENDINGS = [
+  [/ies$|ied$/, "y"],
+  [/([^su])s$/, "$1"],
+  [/(...)(?:ally|ly)$/, "$1"],
+  [/(.*[aeiouy].*..|.*[aeiouy].)(?:ing|ed)$/, "$1"],
+  [/(...)(?:ization|isation|ize|ise|iz)$/, "$1"],
+  [/(....)(?:ation|ate|at|ment|ion|ency|ence|ent|able|ability)$/, "$1"],
+  [/(......)er$/, "$1"],
+  [/(...)e$/, "$1"],
+  [/(..)([^aeiou])\2$/, "$1$2"],
+];
+
+const stems = new Map([["task", "job"], ["tasks", "job"]]); // most other libraries say "task"
+
+// Returns the form that a word shares with its inflections.
+function stem(word) {
+  if (!stems.has(word)) stems.set(word, ENDINGS.reduce((rest, [ending, left]) => rest.replace(ending, left), word));
+  return stems.get(word);
+}
+
+// Returns the words of a text with their positions. "SoftTimeout" also gives "soft" and "timeout".
+function wordsOf(text) {
+  const words = [];
+  for (const { 0: whole, index } of text.matchAll(/[\p{L}\p{N}]+(?:['’]\p{L}+)?/gu)) {
+    const bare = /n['’]t$/.test(whole) ? "not" : whole.replace(/['’].*/, "");
+    const parts = bare.split(/(?<=[a-z])(?=[A-Z])/);
+    for (const part of parts.length > 1 ? [bare, ...parts] : parts) {
+      const word = part.toLowerCase();
+      words.push({ word, term: stem(word), start: index, end: index + whole.length });
+    }
+  }
+  return words;
+}
+
+const blank = (found) => " ".repeat(found.length); // keeps the positions
+const withoutTags = (html) => html.replace(/<[^>]*>|&#?\w+;/g, blank);
+const telling = (words) => words.filter(({ word }) => !STOP_WORDS.has(word));
+const pairsOf = (terms) => terms.slice(1).map((term, n) => `${terms[n]} ${term}`);
+
+// An inverted index of documents, each of which has a text for each of FIELDS.
+class Index {
+  constructor(documents) {
+    this.size = documents.length;
+    this.frequencies = new Map(); // by term and document
+    for (const [field, { weight, byLength }] of Object.entries(FIELDS)) {
+      const texts = documents.map((each) => telling(wordsOf(withoutTags(each[field]))).map(({ term }) => term));
+      const mean = texts.flat().length / (texts.filter((terms) => terms.length).length || 1);
+      texts.forEach((terms, id) => {
+        const share = weight / (1 - byLength + (byLength * terms.length) / mean);
+        for (const term of [...terms, ...pairsOf(terms)]) {
+          if (!this.frequencies.has(term)) this.frequencies.set(term, new Map());
+          const found = this.frequencies.get(term);
+          found.set(id, (found.get(id) ?? 0) + share);
+        }
+      });
+    }
+  }
+
+  // Returns each document's score. `wanted` has a weight for each term.
+  scores(wanted) {
+    const scores = new Array(this.size).fill(0);
+    for (const [term, weight] of wanted) {
+      const found = this.frequencies.get(term) ?? new Map();
+      const rarity = Math.log(1 + (this.size - found.size + 0.5) / (found.size + 0.5)) ** RARITY;
+      for (const [id, frequency] of found) scores[id] += (weight * rarity * frequency) / (SATURATION + frequency);
+    }
+    return scores;
+  }
+}
+
+// Returns whether one letter was added, left out, changed or swapped with the next.
+function isTypoOf(typed, word) {
+  let n = 0;
+  while (n < typed.length && typed[n] === word[n]) n++;
+  const [a, b] = [typed.slice(n), word.slice(n)];
+  return a.slice(1) === b || a === b.slice(1) || a.slice(1) === b.slice(1) || a[1] + a[0] + a.slice(2) === b;
+}
+
+class Search {
+  constructor(sections) {
+    this.sections = sections;
+    const addresses = sections.map(({ location }) => location.split("#")[0]);
+    const pages = [...new Set(addresses)];
+    this.pageOf = addresses.map((address) => pages.indexOf(address));
+    const documents = sections.map(({ title, text, links = "", path }, id) => ({
+      title,
+      links,
+      page: `${path.at(-1)} ${sections[addresses.indexOf(addresses[id])].title}`,
+      prose: text.replace(/<pre>.*?<\/pre>/gs, " "),
+      code: (text.match(/<pre>.*?<\/pre>/gs) ?? []).join(" "),
+    }));
+    const joined = (parts) => Object.fromEntries(Object.keys(FIELDS).map((field) => [field, parts.map((each) => each[field]).join(" ")]));
+    this.bySection = new Index(documents);
+    this.byPage = new Index(
+      pages.map((_, page) => {
+        const parts = documents.filter((_, id) => this.pageOf[id] === page);
+        return { ...joined(parts), page: parts[0].page };
+      }),
+    );
+    const all = joined(documents);
+    const vocabulary = (text) => telling(wordsOf(withoutTags(text)));
+    const termsIn = (text, factor) => vocabulary(text).map(({ term }) => [term, factor]);
+    this.topics = new Map([...termsIn(all.title, IN_HEADING), ...termsIn(all.page, 1)]);
+    this.words = new Map(vocabulary(Object.values(all).join(" ")).map(({ word, term }) => [word, term]));
+  }
+
+  // Returns the terms of a query with their weights.
+  wanted(query) {
+    const all = wordsOf(query);
+    const words = telling(all).length ? telling(all) : all;
+    const wanted = new Map(pairsOf(words.map(({ term }) => term)).map((pair) => [pair, PAIR]));
+    const add = (term, factor) => wanted.set(term, Math.max(wanted.get(term) ?? 0, factor * (this.topics.get(term) ?? INCIDENTAL)));
+    for (const { word, term, end } of words) {
+      if (this.bySection.frequencies.has(term)) {
+        add(term, 1);
+        continue;
+      }
+      const isUnfinished = end === query.length;
+      for (const [known, itsTerm] of this.words) {
+        if ((isUnfinished && known.startsWith(word)) || (word.length > 4 && isTypoOf(word, known))) add(itsTerm, GUESS);
+      }
+    }
+    return wanted;
+  }
+
+  // Returns the best sections, as the theme's dialog wants them.
+  find(query) {
+    const wanted = this.wanted(query);
+    const ofPages = this.byPage.scores(wanted);
+    const best = (a, b) => b.score - a.score;
+    const hits = this.bySection
+      .scores(wanted)
+      .flatMap((score, id) => (score ? [{ id, score: score + WHOLE_PAGE * ofPages[this.pageOf[id]] }] : []))
+      .sort(best);
+    const earlier = ofPages.map(() => 0);
+    for (const hit of hits) hit.score *= SAME_PAGE ** earlier[this.pageOf[hit.id]]++;
+    const match = (id, field) => {
+      const found = telling(wordsOf(withoutTags(this.sections[id][field]))).filter(({ term }) => wanted.has(term));
+      const ranges = found.filter(({ start }, n) => start !== found[n - 1]?.start).map(({ start, end }) => ({ start, end, value: -1 }));
+      return { field, value: { highlight: { ranges } } };
+    };
+    return hits
+      .sort(best)
+      .slice(0, MAX_HITS)
+      .map(({ id }) => ({ id, matches: [match(id, "title"), match(id, "text")] }));
+  }
+}
+
+let search;
+self.onmessage = ({ data: { type, data } }) => {
+  if (type === LOAD) {
+    search = new Search(data.items);
+    self.postMessage({ type: READY });
+  } else if (type === QUERY) {
+    const items = search.find(data.input);
+    self.postMessage({ type: RESULT, data: { items, pagination: { total: items.length } } });
+  }
+};

@@ -1,0 +1,63 @@
+"""`make docs` builds a site with a search that ranks, with llms.txt, and with each page as Markdown."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from support.site import SITE, Reader, reader
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _built() -> None:
+    subprocess.run(["make", "docs"], cwd=SITE.parent, check=True)
+
+
+@pytest.fixture(scope="module")
+def visitor() -> Iterator[Reader]:
+    try:
+        with reader() as opened:
+            yield opened
+    except LookupError as missing:
+        pytest.skip(str(missing))
+
+
+@pytest.mark.parametrize(
+    ("query", "page"),
+    [
+        ("cron timezone xylophone", "schedules/"),
+        ("How do I get the return value of a task?", "results/"),
+        ("We call an API that allows only 10 requests per second. How should we throttle our tasks?", "limits/"),
+        ("debou", "debounce/"),
+        ("sentyr", "sentry/"),
+        ("<b>(asyncpg*", "transactions/"),
+    ],
+)
+def test_the_search_needs_neither_every_word_nor_exact_ones(visitor: Reader, query: str, page: str) -> None:
+    visitor.open("")
+    assert page in [hit.partition("#")[0] for hit in visitor.search(query)[:3]]
+
+
+def test_a_hit_shows_the_words_and_leads_to_its_section(visitor: Reader) -> None:
+    visitor.open("steps/")
+    first = visitor.search("memory leaks")[0]
+    assert set(" ".join(visitor.hits.first.locator("mark").all_inner_texts()).split()) == {"memory", "leak"}
+    visitor.page.keyboard.press("Enter")
+    visitor.page.wait_for_url(visitor.root + first)
+
+
+def test_llms_txt_leads_to_every_page_as_markdown() -> None:
+    pages = re.findall(r"^- \[.+?\]\((.+?)\)", (SITE / "llms.txt").read_text(encoding="utf-8"), re.MULTILINE)
+    assert sorted(pages) == sorted(path.name for path in (SITE.parent / "docs").glob("*.md"))
+    for page in pages:
+        text = (SITE / page).read_text(encoding="utf-8")
+        assert text.startswith("# "), page
+        assert not re.search(r"<!-- docs:|^::: ", text, re.MULTILINE), page
+        links = re.findall(r"\]\((?!https?:|#)([^)#\s]+)", re.sub(r"```.*?```|`[^`]*`", "", text, flags=re.DOTALL))
+        assert [link for link in links if not (SITE / link).is_file()] == [], page
+    assert "Run a worker on the running event loop" in (SITE / "api.md").read_text(encoding="utf-8")
