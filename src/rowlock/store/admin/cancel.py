@@ -47,6 +47,8 @@ class CancelResult(NamedTuple):
     """The new states: cancelled, running with a cancel request, or pending with a deferred end."""
     entry: int | None
     """The id of the change's row in the audit table."""
+    seen: Rows
+    """The rows before the change. Those that were locked are current, also in an older snapshot."""
     conflicts: Mapping[int, int] = {}
     """The dead or blocked jobs that can't become pending, each with the active job that has its key."""
 
@@ -67,7 +69,7 @@ def cancel_one(
         raise EnqueueBusy(f"Job {id} can't be changed while another transaction is enqueueing the same key. Try again.")
     if id in result.conflicts:
         raise KeyTaken(id, result.conflicts[id])
-    if (row := (yield from _current(db, [id])).get(id)) is None:
+    if (row := result.seen.get(id)) is None:
         raise no_record(db, id)
     if row.state == State.CANCELLED or (
         (row.is_deferred or row.is_closed) and row.state != State.RUNNING and not force
@@ -126,11 +128,12 @@ def _batch(
         refused = yield from _needed(db, sorted(planned))
         planned = {id: state for id, state in planned.items() if id not in refused}
     if dry_run or not planned:
-        return CancelResult(planned, entry)
+        return CancelResult(planned, entry, rows)
     states = {id: rows[id].state for id in planned}
-    return (
-        yield from atomically(db, lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force))
+    result = yield from atomically(
+        db, lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force)
     )
+    return result._replace(seen=rows | result.seen)
 
 
 def _needed(db: Database, ids: list[int]) -> Operation[dict[int, str]]:
@@ -189,7 +192,7 @@ def cancel_or_request(
         db.dialect.note_cancels(conn, db, to_request, audit.by)
     if changed:
         entry = note_more(conn, db, Action.CANCEL, audit.forced(force), entry, len(changed))
-    return CancelResult(changed, entry, conflicts)
+    return CancelResult(changed, entry, locked, conflicts)
 
 
 def _end(conn: Connection, db: Database, ids: Sequence[int]) -> None:
