@@ -24,6 +24,7 @@ LOOK = {
     "mysql": "SELECT concat(@@wait_timeout)",
 }
 LONG = {"postgresql": "3dUTC10", "mariadb": "259200 259200 259200", "mysql": "259200"}
+LIMIT = {"postgresql": "{0}sUTC10", "mariadb": "{0} {0} 259200", "mysql": "{0}"}
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")
@@ -33,13 +34,17 @@ async def test_idle_session_timeouts_release_no_lock(database: Database, dialect
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))
     handlers, jobs = Handlers(db, 1), JobLeases(Source("default", (), "test"))
     try:
-        with db.engine().connect() as connection:  # the limit is there, for sessions that hold nothing
+        with db.engine().connect() as connection:
             assert connection.execute(sa.text(LOOK[dialect])).scalar_one() != LONG[dialect]
-        with handlers.open(jobs) as transaction:
-            assert transaction.sync.execute(sa.text(LOOK[dialect])).scalar_one() == LONG[dialect]
-        async with handlers.aopen(jobs, 10) as transaction:
-            assert transaction.aconnection is not None
-            assert (await transaction.aconnection.execute(sa.text(LOOK[dialect]))).scalar_one() == LONG[dialect]
+        with db.begin() as connection:  # the application's transaction has no timeout
+            assert connection.execute(sa.text(LOOK[dialect])).scalar_one() == LONG[dialect]
+        for timeout_s in (7, 1000, 1000, 7):  # each handler gets its own limit, on the same connection
+            limit = LIMIT[dialect].format(timeout_s + 15)
+            with handlers.open(jobs, timeout_s) as transaction:
+                assert transaction.sync.execute(sa.text(LOOK[dialect])).scalar_one() == limit
+            async with handlers.aopen(jobs, 10, timeout_s) as transaction:
+                assert transaction.aconnection is not None
+                assert (await transaction.aconnection.execute(sa.text(LOOK[dialect]))).scalar_one() == limit
     finally:
         await handlers.aclose()
         db.close()

@@ -27,7 +27,7 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import LIMITED, JobVersion
 from rowlock.testing import TestApp
 from support.databases import Database
-from support.jobtable import FINGERPRINT, JobTable, failing
+from support.jobtable import FINGERPRINT, JobTable
 from support.live import Live
 
 pytestmark = pytest.mark.usefixtures("unhurried_claims")
@@ -261,28 +261,6 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
     assert [record.id for record in table.db.run(source.claim, 5, Skip(limited=True))] == [locked]
     with pytest.raises(DatabaseUnavailable):
         table.db.run(source.claim, 5, Skip(limited=True))
-
-
-@pytest.mark.databases("mariadb", "mysql", reason="F1: only here does the turn change the session")
-def test_the_limit_lock_leaves_the_session_unchanged(table: JobTable, engine: sa.Engine) -> None:
-    # contract: F1, C1
-    first, second = with_locks(table, "a", "b")
-    limit = "SELECT @@SESSION.wait_timeout"
-
-    def claimed(conn: sa.Connection, db: Any) -> tuple[list[int], int]:
-        conn.exec_driver_sql("SET SESSION wait_timeout = 4321")
-        records = leases.JobLeases(table.source()).claim(conn, db, 1, Skip(limited=True))
-        return [record.id for record in records], conn.exec_driver_sql(limit).scalar_one()
-
-    assert table.db.run(claimed) == ([first], 4321)
-
-    def gone() -> BaseException:
-        return sa.exc.OperationalError("", {}, Exception("gone"))
-
-    source = leases.JobLeases(table.source())
-    with failing(sa.Engine, lambda statement: "= @rowlock_wait" in statement, gone, 1) as failed:
-        assert [record.id for record in table.db.run(source.claim, 5, Skip(limited=True))] == [second]
-    assert failed
 
 
 def test_a_parked_job_keeps_its_fingerprint_and_no_plain_claim_takes_it(table: JobTable) -> None:

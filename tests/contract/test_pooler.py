@@ -186,7 +186,8 @@ async def test_nothing_of_rowlock_stays_in_the_sessions_of_a_pooler(
                 "SELECT pg_backend_pid(), (SELECT count(*) FROM pg_prepared_statements),"
                 " (SELECT count(*) FROM pg_settings WHERE source = 'session' AND name IN ('enable_seqscan',"
                 " 'enable_bitmapscan', 'jit', 'plan_cache_mode', 'lock_timeout', 'default_transaction_isolation',"
-                " 'idle_in_transaction_session_timeout'))"
+                " 'idle_in_transaction_session_timeout', 'idle_session_timeout', 'tcp_user_timeout'))"
+                " + (current_setting('application_name') LIKE 'rowlock%%')::int"
             ).one()
             sessions[row[0]] = row[1:]
     through.dispose()

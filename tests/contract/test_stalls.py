@@ -6,11 +6,13 @@ import asyncio
 import contextvars
 import gc
 import signal
+import socket
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
+from math import inf
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,7 +22,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Every, JobGroup
-from rowlock.store import interrupts
+from rowlock.errors import DatabaseUnavailable
+from rowlock.store import engines, interrupts
 from rowlock.store.engines import is_cut
 from rowlock.worker import settler
 from rowlock.worker.maintenance import listener
@@ -31,6 +34,7 @@ from support.databases import Database
 from support.live import Live, time_out
 from support.proxy import Proxy
 from support.queue_tables import Queue, every_form
+from support.urls import plain, sync_url
 from support.waiting import BOUND, Signal, wait_until_async
 
 pytestmark = pytest.mark.rest
@@ -146,8 +150,9 @@ async def test_a_cancelled_enqueue_in_a_callers_transaction_ends(  # contract: K
 def interrupted(proxy: Proxy, kind: type[BaseException], at: str, *, resumes: bool) -> Iterator[None]:
     """Stall the server at these bytes, signal the block, and expect it to raise the signal's exception."""
 
-    def interrupt(*_: object) -> None:
-        raise kind
+    def interrupt(signum: int, frame: object) -> None:
+        del signum, frame
+        raise kind("timed out")
 
     def send() -> None:
         proxy.cut.wait()
@@ -172,7 +177,7 @@ def interrupted(proxy: Proxy, kind: type[BaseException], at: str, *, resumes: bo
 
 
 @SIZES
-@pytest.mark.parametrize("kind", [SoftLimitError, KeyboardInterrupt])
+@pytest.mark.parametrize("kind", [SoftLimitError, KeyboardInterrupt, TimeoutError, ValueError])
 @pytest.mark.parametrize(("dialect", "driver"), [*SYNC, *IN_C, ASYNC[0]])
 def test_a_signal_leaves_no_busy_connection(  # contract: K2
     app_factory: Callable[..., App], proxy: Proxy, dialect: str, driver: str, kind: type[BaseException], size: int
@@ -199,22 +204,110 @@ def test_a_signal_leaves_no_busy_connection(  # contract: K2
             engine.dispose()
 
 
+@pytest.mark.parametrize(("dialect", "driver"), SYNC)
+def test_an_outage_is_no_interrupt(app_factory: Callable[..., App], proxy: Proxy, driver: str) -> None:  # contract: K2
+    app_factory()
+    app, work = program(sa.create_engine(through(proxy, driver)))
+    with closing(app):
+        work.enqueue("first")
+        proxy.after(MARK.encode(), "reset")
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            with pytest.raises(DatabaseUnavailable):
+                work.enqueue(MARK)
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="K2: only PyMySQL raises a socket's timeout")
+def test_the_drivers_own_timeout_is_an_outage(app_factory: Callable[..., App], proxy: Proxy) -> None:  # contract: K2
+    app_factory()
+    app, work = program(sa.create_engine(through(proxy, "pymysql"), connect_args={"read_timeout": 1}))
+    proxy.after(MARK.encode())
+    with closing(app), pytest.raises(DatabaseUnavailable):
+        work.enqueue(MARK)
+
+
+@pytest.mark.parametrize(("dialect", "driver"), SYNC + IN_C)
+def test_a_bad_value_leaves_the_callers_connection_open(  # contract: K2
+    app_factory: Callable[..., App], proxy: Proxy, driver: str
+) -> None:
+    engine = sa.create_engine(through(proxy, driver))
+    with engine.begin() as conn, interrupts.guarding(conn):
+        with pytest.raises(UnicodeError):
+            conn.execute(sa.text("SELECT :value"), {"value": "\ud800"})
+        assert not conn.invalidated
+    engine.dispose()
+
+
+@SERVERS
+@pytest.mark.parametrize("how", ["url", "engine", "async"])
+async def test_a_login_has_a_deadline(database: Database, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+    # contract: K2
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = database.parsed.set(host="127.0.0.1", port=silent.getsockname()[1], query={"connect_timeout": "1"})
+        if how == "engine":
+            monkeypatch.setattr(engines, "MAX_LOGIN_S", 0.1)
+        app, work = program(sa.create_engine(sync_url(url.set(query={}))) if how == "engine" else plain(url))
+        with pytest.raises(DatabaseUnavailable):
+            await asyncio.wait_for(work.aenqueue("") if how == "async" else asyncio.to_thread(work.enqueue, ""), BOUND)
+    await app.aclose()
+    await wait_until_async(lambda: "rowlock-login" not in {each.name for each in threading.enumerate()})
+
+
+@SERVERS
+@pytest.mark.parametrize("at", [b"rl_", b"SELECT", b"SAVEPOINT"], ids=["login", "setup", "begin"])
+async def test_a_transaction_that_cannot_begin_frees_its_slot(  # contract: K2
+    app_factory: Callable[..., App], database: Database, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, at: bytes
+) -> None:
+    monkeypatch.setattr(engines, "MAX_LOGIN_S", 3.0)
+    live = Live(app_factory, database, workers=1)
+    work = live.jobs.job(name="work", max_attempts=1, timeout=600, transactional=True)(nothing)
+    async with live.worker():
+        [worker] = serve.workers(live.app)[0].database_workers
+        worker._handling.health.timeout_s = TIMEOUT_S
+        target = sa.create_engine(sync_url(proxy.url))  # only the handlers connect through the proxy
+        worker._handling.handlers._engine = engines.sync_engine(live.store, target, 1, for_handlers=True)
+        proxy.after(at)
+        assert (await live.ended(work.enqueue())).state == "succeeded"
+        assert not proxy.disarm()
+        proxy.mode("reset")  # ends the login's thread
+
+
+@SERVERS
+async def test_a_claim_that_arrives_after_its_lease_is_followed_by_smaller_ones(  # contract: K2
+    app_factory: Callable[..., App], database: Database, proxy: Proxy
+) -> None:
+    live = Live(app_factory, database, url=proxy.url, workers=16, lease_ms=1000)
+
+    @live.jobs.job(name="work", max_attempts=20, timeout=30)
+    async def work(text: str) -> None: ...
+
+    jobs = work.enqueue_many(["x" * 200_000] * 16)
+    proxy.reply_rate = 2_000_000
+    async with live.worker():
+        await wait_until_async(lambda: any(event.outcome == "succeeded" for event in live.told("settled")))
+        proxy.reply_rate = inf
+        for job in jobs:
+            assert (await live.ended(job)).state == "succeeded"
+
+
 @pytest.mark.databases("sqlite", reason="K2: only there a cursor holds a lock")
 @pytest.mark.parametrize("how", ["own", "key", "caller"])
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, SoftLimitError])
 def test_an_interrupt_frees_the_write_lock_while_its_exception_lives(  # contract: K2
-    app_factory: Callable[..., App], engine: sa.Engine, how: str
+    app_factory: Callable[..., App], engine: sa.Engine, how: str, kind: type[BaseException]
 ) -> None:
     app_factory()
     app, work = program(engine)
 
     def interrupt(_conn: Any, _cursor: Any, statement: str, *_: Any) -> None:
         if "INSERT INTO rowlock_job" in statement:  # its RETURNING rows aren't read yet
-            raise KeyboardInterrupt
+            raise kind
 
     with closing(app):
         sa.event.listen(sa.Engine, "after_cursor_execute", interrupt)
         try:
-            with pytest.raises(KeyboardInterrupt) as raised, engine.begin() as conn:
+            with pytest.raises(kind) as raised, engine.begin() as conn:
                 work.using(conn if how == "caller" else None, key="key" if how == "key" else None).enqueue("first")
         finally:
             sa.event.remove(sa.Engine, "after_cursor_execute", interrupt)
@@ -318,7 +411,7 @@ async def stalling(app_factory: Any, database: Database, **job: Any) -> AsyncIte
 def declare(jobs: JobGroup, kind: str, text: str, go: threading.Event) -> Any:
     """Declare a job that waits for `go`, and then has Rowlock write `text`."""
 
-    def plain() -> str:
+    def blocking() -> str:
         go.wait(BOUND)
         return text
 
@@ -327,13 +420,13 @@ def declare(jobs: JobGroup, kind: str, text: str, go: threading.Event) -> Any:
         return text
 
     def step(ctx: Context) -> None:
-        ctx.step("one", plain)
+        ctx.step("one", blocking)
 
     async def astep(ctx: Context) -> None:
         await ctx.astep("one", awaited)
 
     options: dict[str, Any] = {"keep_result": "1h", "transactional": "transactional" in kind}
-    handler = {"step": step, "async step": astep}.get(kind) or (awaited if "async" in kind else plain)
+    handler = {"step": step, "async step": astep}.get(kind) or (awaited if "async" in kind else blocking)
     return jobs.job(name="work", max_attempts=20, timeout=60, **({} if "step" in kind else options))(handler)
 
 

@@ -331,7 +331,7 @@ MUTANTS: list[Mutant] = [
         "limits: two claims judge at the same time",
         ("postgresql",),
         LIMITS,
-        (Change(f"{STORE}/dialects/postgresql/dialect.py", ' {self._limit_lock_call(db)}"', ' 1"'),),
+        (Change(f"{STORE}/dialects/postgresql/dialect.py", "SELECT pg_advisory_xact_lock(", "SELECT abs("),),
     ),
     Mutant(
         "limits: two claims judge at the same time",

@@ -5,6 +5,7 @@ with Proxy(own_server.url) as proxy:
     proxy.mode("blackhole")                  # connections stay open, nothing arrives on either side
     proxy.after(b"COMMIT", "blackhole")      # the server gets the next COMMIT, the client never its answer
     proxy.stall(at=b"INSERT")                # from the next INSERT on, nothing is read until `resume`
+    proxy.vanish(at=b"INSERT")               # the client is gone at its next INSERT, and the server never learns it
     proxy.cut.wait()                         # … and it has happened: the server has answered
 """
 
@@ -38,6 +39,9 @@ class _Link:
         self.client, self.server = client, server
         self.cut: str | None = None
         self.cut_at_commit: str | None = None
+        self.requests_left = math.inf
+        """At 0, this connection is abandoned."""
+        self.is_abandoned = False
 
     def reset(self) -> None:
         for writer in (self.client, self.server):
@@ -80,6 +84,8 @@ class Proxy:
         self._links: set[_Link] = set()
         self._server: asyncio.Server | None = None
         self._stall_at: bytes | None = None
+        self._vanish: tuple[bytes, int, bool] | None = None
+        self._never = asyncio.Event()
         self._flowing = asyncio.Event()
         self._flowing.set()
         self.port = 0
@@ -88,6 +94,8 @@ class Proxy:
         """How many chunks the clients have sent. For short statements, that is the number of round trips."""
         self.max_connections = math.inf
         """While this many connections are open, new ones are reset."""
+        self.reply_rate = math.inf
+        """The bytes per second that each connection passes on from the server."""
         self.says: dict[bytes, bytes] = {}
         """Byte replacements in the server's responses, to imitate another server."""
 
@@ -142,14 +150,23 @@ class Proxy:
         self.cut.clear()
         self._stall_at = at
 
+    def vanish(self, at: bytes, *, later: int = 0, alone: bool = False) -> None:
+        """Drop the next request or reply that contains `at`, or the `later`th request after it on that connection.
+
+        Then reset all clients, but keep the server's side of their connections open and unread, and set `cut`.
+        New connections are reset, too. With `alone`, only that connection is hit, and older such ones are closed.
+        """
+        self.cut.clear()
+        self._vanish = at, later, alone
+
     def resume(self) -> None:
         """End a stall. Nothing that was sent is lost."""
         self._stall_at = None
         self._loop.call_soon_threadsafe(self._flowing.set)
 
     def disarm(self) -> bool:
-        """Undo an `after` that hasn't triggered. Return whether there was one."""
-        armed, self._armed = self._armed, None
+        """Undo an `after` or a `vanish` that hasn't triggered. Return whether there was one."""
+        armed, self._armed, self._vanish = self._armed or self._vanish, None, None
         return armed is not None
 
     def _do(self, action: Callable[[], Awaitable[T]]) -> T:
@@ -165,7 +182,9 @@ class Proxy:
         await self._listen()
         started.set()
         await self._end.wait()
-        await self._set("reset", 0)
+        self._mode = "reset"
+        for link in list(self._links):
+            link.reset()
         if self._server:
             self._server.close()
         others = asyncio.all_tasks() - {asyncio.current_task()}
@@ -185,7 +204,7 @@ class Proxy:
         elif mode != "refuse" and self._server is None:
             await self._listen()
         if mode == "reset":
-            for link in list(self._links):
+            for link in [each for each in self._links if not each.is_abandoned]:
                 link.reset()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -217,7 +236,9 @@ class Proxy:
     async def _up(self, link: _Link, reader: asyncio.StreamReader) -> None:
         # PostgreSQL's drivers take TLS if it is offered, as by Citus. Decline it, but only on this machine.
         hide_tls = self._target.host in LOOPBACK and "ssl" not in " ".join(self._target.query)
-        async for data in self._chunks(reader):
+        async for data in self._chunks(link, reader):
+            link.requests_left -= 1
+            await self._vanish_at(link, data)
             if hide_tls and data == SSL_REQUEST:
                 _write(link.client, b"N")
                 continue
@@ -240,12 +261,15 @@ class Proxy:
     async def _down(self, link: _Link, reader: asyncio.StreamReader) -> None:
         # MySQL's drivers take TLS if it is offered, and the proxy has to read what passes.
         hide_tls = self._target.get_backend_name() != "postgresql" and "ssl" not in " ".join(self._target.query)
-        async for data in self._chunks(reader):
+        async for data in self._chunks(link, reader):
+            await self._vanish_at(link, data)
             if link.cut:
                 self.cut.set()
                 if link.cut == "reset":
                     link.reset()
                 continue
+            if self.reply_rate < math.inf:
+                await asyncio.sleep(len(data) / self.reply_rate)
             said, hide_tls = _without_tls(data) if hide_tls else data, False
             for words, others in self.says.items():
                 said = said.replace(words, others)
@@ -253,16 +277,36 @@ class Proxy:
         if not self._dark(link):
             link.client.close()
 
+    async def _vanish_at(self, link: _Link, data: bytes) -> None:
+        if (armed := self._vanish) is None:
+            return
+        at, later, alone = armed
+        if at in data:
+            link.requests_left = min(link.requests_left, later)
+        if link.requests_left <= 0:
+            self._vanish, self._mode = None, self._mode if alone else "reset"
+            for each in list(self._links):
+                each.requests_left = math.inf
+                if each.is_abandoned:
+                    each.reset()
+                elif each is link or not alone:
+                    each.is_abandoned = True
+                    _reset(each.client)
+            self.cut.set()
+            await self._never.wait()
+
     def _dark(self, link: _Link) -> bool:
         """Whether the end of one side must be hidden from the other."""
         return self._mode == "blackhole" or link.cut == "blackhole"
 
-    async def _chunks(self, reader: asyncio.StreamReader):
+    async def _chunks(self, link: _Link, reader: asyncio.StreamReader):
         while True:
             try:
                 data = await reader.read(65536)
             except ConnectionError:
-                return
+                data = b""
+            if link.is_abandoned:
+                await self._never.wait()
             await self._flowing.wait()
             if not data:
                 return

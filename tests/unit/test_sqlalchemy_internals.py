@@ -25,6 +25,8 @@ PRIVATE = [
     ("await_only", "util"),  # the module is private; it runs sync code on async drivers
     ("greenlet_spawn", "util"),
     ("_reset_on_return", "pool.Pool"),  # store/engines.py: a copy of the application's pool
+    ("_creator", "pool.Pool"),  # store/engines.py: a deadline for the login
+    ("_invoke_creator", "pool.Pool"),
     ("_max_overflow", "pool.QueuePool"),
     ("_EventKey", "event.registry"),  # store/connection_events.py
     ("_use_schema_map", "schema.SchemaItem"),  # store/schema.py: exempts tables from `schema_translate_map`

@@ -173,18 +173,22 @@ def test_the_database_of_jobs_does_not_follow_the_request(tmp_path: Path) -> Non
 @pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
 def test_own_disconnects_are_no_outage(database: Database, dialect: str, driver: str, tmp_path: Path) -> None:
     # contract: G2, V2
-    limit, look, longest = {
+    limit, look, expected = {
         "postgresql": (
             {"options": "-c idle_in_transaction_session_timeout=60s"},
             "SELECT current_setting('idle_in_transaction_session_timeout'), current_setting('timezone')",
-            ["3d", "America/New_York"],
+            ["3615s", "America/New_York"],
         )
-    }.get(dialect, ({"init_command": "SET wait_timeout = 60"}, "SELECT @@wait_timeout", [259_200]))
-    settings = f"DB['OPTIONS'] |= {limit}; DB['TIME_ZONE'] = 'America/New_York'"
+    }.get(
+        dialect,
+        ({"init_command": "SET wait_timeout = 60"}, "SELECT @@net_write_timeout, @@wait_timeout > 60", [3615, 1]),
+    )
+    settings = f"DB['OPTIONS'] |= {limit}; DB['TIME_ZONE'] = 'America/New_York'; DB['CONN_MAX_AGE'] = None"
     site_with_tasks(tmp_path, database.url, driver, settings).run(
         f"""
         with app.worker_thread():
-            assert finished(tasks.atomic.enqueue({look!r})).return_value == {longest}
+            assert finished(tasks.atomic.enqueue({look!r})).return_value == {expected}
+            assert finished(tasks.plain.enqueue({look!r})).return_value == tasks.execute({look!r})
             for how in ("kill", "close"):
                 assert finished(tasks.disconnect.enqueue(how)).status == "FAILED"
                 assert Path(how).read_text() == "xx", how

@@ -11,7 +11,6 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.django.dialects import Vendor
 from rowlock.store.borrowed import Borrowed
-from rowlock.store.interrupts import is_interrupt
 
 
 class BorrowedConnection(Borrowed):
@@ -28,7 +27,7 @@ class BorrowedConnection(Borrowed):
 
     def invalidate(self, error: BaseException | None = None) -> None:
         """Let Django close a connection whose statement was interrupted. It finds other broken ones by itself."""
-        if error is not None and is_interrupt(error):
+        if error is not None and not isinstance(error, self._wrapper.Database.Error):
             if getattr(self._wrapper, "pool", None):  # Django would only return it to the pool
                 self.driver_connection.close()
             with suppress(django.db.Error):

@@ -176,16 +176,18 @@ class DjangoDatabase(Database):
 
     @override
     @contextmanager
-    def framework_transaction(self, source: Any) -> Generator[AtomicTransaction]:
+    def framework_transaction(self, source: Any, timeout_s: float | None) -> Generator[AtomicTransaction]:
         with self.attempt_scope(), ExitStack() as block:
             with translated(self):
-                transaction = self._begin_atomic(source, block)
+                # Only a test has an outer transaction, and that must not get a limit.
+                transaction = self._begin_atomic(source, block, None if self.wrapper.in_atomic_block else timeout_s)
             try:
                 yield transaction
             finally:
                 transaction.abandon()
+                transaction.restore_limits()
 
-    def _begin_atomic(self, source: Any, block: ExitStack) -> AtomicTransaction:
+    def _begin_atomic(self, source: Any, block: ExitStack, timeout_s: float | None) -> AtomicTransaction:
         wrapper = self.wrapper
         block.enter_context(transaction_guard())  # for the `on_commit` callbacks
         try:
@@ -196,6 +198,7 @@ class DjangoDatabase(Database):
             raise DBAPIError.instance("BEGIN", None, cause, wrapper.Database.Error) from error
         self.vendor.before_task(wrapper.connection)
         transaction = AtomicTransaction(self, source, conn, wrapper, block)
+        transaction.timeout_s = timeout_s
         try:
             transaction.begin()
         except BaseException:

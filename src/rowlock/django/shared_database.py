@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, TypeVar
@@ -139,10 +139,6 @@ class SharedDatabase(DjangoDatabase):
     @override
     def handler_lock_file(self) -> None:
         """Create no file, because all handlers run on one thread."""
-
-    @override
-    def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
-        return nullcontext()
 
     @override
     def take_limit_lock(self, conn: Connection) -> None:

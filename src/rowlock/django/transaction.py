@@ -43,10 +43,15 @@ class AtomicTransaction(HandlerTransaction):
         if watch.initial is None or self.db.pooler:
             watch.initial = connector.session_state(self.sync)
         self.sync.info[INITIAL_STATE] = watch.initial
-        if connector.allow_idling:
-            self.sync.exec_driver_sql(connector.allow_idling)
+        self._limit_silence(local=True)
         if self._vendor.server_run:
             self._server_run = self.sync.exec_driver_sql(self._vendor.server_run).scalar()
+
+    def restore_limits(self) -> None:
+        """Give Django's session its own limits back, unless it was closed."""
+        if self.timeout_s is not None and (restore := self.db.dialect.connector.restore_limits):
+            with suppress(self._wrapper.Database.Error), closing(self.sync.connection.cursor()) as cursor:
+                cursor.execute(restore)
 
     @override
     def finish(self) -> None:

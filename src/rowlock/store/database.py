@@ -19,14 +19,14 @@ from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.errors import MissingDriver, RowlockError, UnsupportedDatabase
 from rowlock.model.settings.url import masked
 from rowlock.store import engines
 from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, translated, unavailable
 from rowlock.store.engines import PoolerFound
 from rowlock.store.feature import StoreFeature
-from rowlock.store.interrupts import abort, cancellable, is_interrupt
+from rowlock.store.interrupts import abort, cancellable, interrupt_in
 from rowlock.store.kept_connection import KeptConnection
 from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.process_lock import ProcessLock
@@ -217,7 +217,9 @@ class Database(SqlContext):
             with self.transaction(conn):  # behind a pooler, settings last for only one transaction
                 return function(conn, self, *args, **kwargs)
         except BaseException as error:
-            if is_interrupt(error):
+            # On SQLite, an interrupt's traceback can keep an unread cursor, and with it the write lock.
+            may_hold = self.dialect.one_writer and not isinstance(error, RowlockError)
+            if not isinstance(error, Exception) or (may_hold and interrupt_in(error, conn.dialect)):
                 if isinstance(error, asyncio.CancelledError):
                     # If one connection hangs, the others probably do too. Timing out on each would delay recovery.
                     self.expire_connections()
@@ -253,7 +255,7 @@ class Database(SqlContext):
         """Run `function` on the thread that has the caller's `ambient_connection`. Return None without a framework."""
         return None
 
-    def framework_transaction(self, source: Any) -> AbstractContextManager[Any] | None:
+    def framework_transaction(self, source: Any, timeout_s: float | None) -> AbstractContextManager[Any] | None:
         """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""
         return None
 

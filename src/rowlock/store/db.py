@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import weakref
 from collections.abc import Callable, Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from datetime import datetime
 from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -19,7 +19,7 @@ from rowlock.store import direct
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.connector import EngineRecipe
-from rowlock.store.interrupts import abort, is_interrupt
+from rowlock.store.interrupts import abort
 from rowlock.store.types import JOINED, SYSTEM, Backlogs, Clock
 from rowlock.store.wakeups import NotifyThrottle
 
@@ -183,7 +183,7 @@ class SqlContext:
         except BaseException as error:
             if conn.invalidated or conn.closed:
                 raise
-            if is_interrupt(error):  # ROLLBACK would wait for a server that may be silent
+            if not isinstance(error, Exception):  # ROLLBACK would wait for a server that may be silent
                 abort(conn)
                 conn.invalidate(error)
             else:
@@ -213,9 +213,12 @@ class SqlContext:
         """Take the same lock as `limit_lock`, and hold it until the caller's transaction ends."""
         self.dialect.take_limit_lock(conn, self)
 
-    def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
+    @contextmanager
+    def limit_lock(self, conn: Connection) -> Generator[None]:
         """Begin a transaction that holds the limit lock, so only one worker at a time checks locks and limits."""
-        return self.dialect.limit_lock(conn, self)
+        with self.transaction(conn):
+            self.take_limit_lock(conn)
+            yield
 
     def in_transaction(self, conn: Connection) -> bool:
         """Return whether `transaction` is open on this connection."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
 import traceback
@@ -29,7 +30,7 @@ from rowlock.errors import (
 )
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.connector import listed
-from rowlock.store.interrupts import is_interrupt
+from rowlock.store.interrupts import is_system_error
 from rowlock.store.types import driver_error, error_number
 
 # Only the message distinguishes login and TLS errors from an outage. libpq gives no SQLSTATE for a failed connection,
@@ -75,8 +76,9 @@ def translated(db: SqlContext) -> Generator[None]:
             raise refused(db, error) from error
         raise
     except (OSError, PoolTimeout) as error:
-        if is_interrupt(error):
-            raise
+        is_sync = asyncio._get_running_loop() is None  # noqa: SLF001 - exported, despite its name
+        if is_sync and isinstance(error, OSError) and not is_system_error(error):
+            raise  # a signal's exception
         raise unavailable(db, error) from error
 
 

@@ -11,6 +11,8 @@ import select
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -26,13 +28,15 @@ from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.direct import OWN
-from rowlock.store.driver_errors import connect_failed, is_bad_dsn, refused
-from rowlock.store.interrupts import close_briefly, guard, is_interrupt
+from rowlock.store.driver_errors import connect_failed, is_bad_dsn, refused, unavailable
+from rowlock.store.interrupts import close_briefly, guard, interrupt_in
 from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
 
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
+MAX_LOGIN_S = 30.0
+"""The longest wait for a sync login, for an application's engine whose driver has no timeout for it."""
 POOL_SIZE, POOL_OVERFLOW = 5, 10
 MADE_AT = "rowlock_made"
 """The entry in a connection's `info` for the monotonic time at which it was opened."""
@@ -66,17 +70,58 @@ class _OwnEngine(Engine):
         super().__init__(pool, dialect, url, logging_name=LOGGING_NAME, hide_parameters=True)
         guard(self)
         self._db = db
+        if db.dialect.has_server and not dialect.is_async:
+            connect = pool._invoke_creator  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            pool._creator = lambda rec: _log_in(db, connect, rec)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
     def raw_connection(self) -> PoolProxiedConnection:
         try:
             return super().raw_connection()
         except Exception as error:
-            if not self._db.dialect.has_server or isinstance(error, RowlockError | PoolerFound) or is_interrupt(error):
+            if not self._db.dialect.has_server or isinstance(error, PoolerFound):
                 raise
-            if not is_bad_dsn(self._db, error):
-                raise connect_failed(self._db, error) from error
-            failure = refused(self._db, error, "the connection string", "it can't be parsed")
-        raise failure  # outside `except`, so that `__context__` can't leak the password
+            failure = interrupt_in(error, self.dialect) or _connect_error(self._db, error)
+        raise failure
+
+
+def _connect_error(db: SqlContext, error: Exception) -> RowlockError:
+    """Return the error for a failed connection. Raise it outside `except`, or its context may leak the password."""
+    if isinstance(error, RowlockError):
+        return error
+    if is_bad_dsn(db, error):
+        return refused(db, error, "the connection string", "it can't be parsed")
+    failure = connect_failed(db, error)
+    failure.__cause__ = error
+    return failure
+
+
+def _log_in(db: SqlContext, connect: Callable[[Any], Any], record: Any) -> Any:
+    """Open a driver's connection on another thread, because it has no socket yet whose shutdown would end the wait.
+
+    This also keeps a signal's exception apart from the errors of the driver and of the application's creator.
+    """
+    opened: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            opened.set_result(connect(record))
+        except BaseException as error:  # noqa: BLE001 - the waiting thread gets it
+            opened.set_exception(_connect_error(db, error) if isinstance(error, Exception) else error)
+
+    thread, is_done = threading.Thread(target=copy_context().run, args=(run,), name="rowlock-login", daemon=True), False
+    try:
+        try:
+            thread.start()
+        except RuntimeError:  # there is no thread left, or the process is exiting
+            run()
+        else:
+            thread.join(MAX_LOGIN_S)
+        if not (is_done := opened.done()):
+            raise unavailable(db, TimeoutError(), "the login got no answer")
+        return opened.result()
+    finally:
+        if not is_done:
+            opened.add_done_callback(lambda _: opened.exception() or opened.result().close())
 
 
 def sync_engine(db: SqlContext, target: Target, max_connections: int | None, *, for_handlers: bool = False) -> Engine:
@@ -211,10 +256,11 @@ def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) 
     planner settings.
     """
 
-    def connected(dbapi_connection: Any, _record: Any) -> None:
+    def connected(dbapi_connection: Any, record: Any) -> None:
         try:
             set_up(dbapi_connection)
         except BaseException:
+            sockets.checked_out.pop(record, None)
             engine.dialect.do_terminate(dbapi_connection)
             raise
 
@@ -276,9 +322,7 @@ def is_cut(raw: Any) -> bool:
             look = select.poll()
             look.register(link, getattr(select, "POLLRDHUP", 0))  # POLLHUP and POLLERR are always reported
             return bool(look.poll(0))
-    except Exception as error:
-        if is_interrupt(error):
-            raise
+    except (OSError, AttributeError, getattr(raw, "Error", OSError)):
         return False  # it is closed already
 
 
@@ -289,8 +333,6 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
         record.info[MADE_AT] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
-        if db.dialect.has_server and not engine.dialect.is_async:
-            sockets.check_out(record, record.driver_connection)
         if record.info[MADE_AT] < db.trusted_from:
             raise DisconnectionError("the connection predates a connection failure")
         used = record.info.get(USED_AT)
@@ -299,8 +341,8 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
         try:
             alive = engine.dialect.do_ping(dbapi_connection)
         except Exception as error:
-            if is_interrupt(error):
-                raise
+            if interrupt := interrupt_in(error, engine.dialect, dbapi_connection):
+                raise interrupt from interrupt.__cause__
             raise DisconnectionError("an idle connection is gone") from error
         if not alive:
             raise DisconnectionError("an idle connection is gone")
@@ -309,6 +351,9 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
         record.info[USED_AT] = time.monotonic()
         sockets.checked_out.pop(record, None)
 
+    if db.dialect.has_server and not engine.dialect.is_async:
+        for name in ("connect", "checkout"):  # first, because the session's setup and the ping can wait, too
+            event.listen(engine, name, sockets.check_out, insert=True)
     event.listen(engine, "connect", connected)
     event.listen(engine, "checkout", taken)
     event.listen(engine, "checkin", returned)

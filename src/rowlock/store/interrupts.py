@@ -3,12 +3,13 @@
 Drivers can't be trusted with that. asyncpg swallows a cancellation while `executemany` waits for a full socket, and
 waits on for an answer that never comes. Others wait for the server to confirm a cancellation or a close. A signal's
 exception leaves a sync connection in the middle of a statement, and SQLAlchemy notices only if it is no `Exception`.
+A signal's handler can raise anything. So the drivers' own errors are recognized, and any other counts as an interrupt.
 """
 
 from __future__ import annotations
 
 import asyncio
-import traceback
+import os
 import types
 from collections.abc import Awaitable, Generator
 from contextlib import contextmanager, suppress
@@ -16,15 +17,18 @@ from typing import Any, TypeVar, cast
 
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from rowlock.store import sockets
+from rowlock.store import direct, sockets
 
 T = TypeVar("T")
 GRACE_S = 1.0
 """How long a cancelled driver may clean up, for example by telling the server to cancel the statement."""
 CLOSE_S = 2.0
 _GUARDED = "rowlock_guarded"
+_BAD_VALUE = (ValueError, TypeError, LookupError, OverflowError)
+"""What drivers and column types raise for a value that they can't convert."""
 _joined: list[Connection] = []
 """The callers' connections that Rowlock is using now."""
 
@@ -80,16 +84,29 @@ async def dispose(engine: AsyncEngine) -> None:
         waits = False
 
 
-def is_interrupt(error: BaseException) -> bool:
-    """Return whether the error is a cancellation, an exit or any exception of a signal handler, such as Celery's."""
-    if not isinstance(error, Exception):
+def is_system_error(error: BaseException) -> bool:
+    """Return whether the error comes from a socket or a file, unlike the `TimeoutError` of a signal's handler."""
+    if isinstance(error, ConnectionError) or type(error).__module__ == "ssl":
         return True
-    # Python passes the interrupted frame to a signal handler, which may take it in `*args`.
-    return any(
-        frame.f_back is (value[-1] if type(value) is tuple and value else value)
-        for frame, _ in traceback.walk_tb(error.__traceback__)
-        for value in (frame.f_locals.values() if frame.f_back else ())
-    )
+    return isinstance(error, OSError) and error.errno is not None and error.strerror == os.strerror(error.errno)
+
+
+def interrupt_in(error: BaseException, dialect: Dialect, raw: Any = None) -> BaseException | None:
+    """Return the cancellation, exit or signal's exception that has ended a call of the driver's connection `raw`."""
+    if not isinstance(error, Exception):
+        return error
+    if dialect.is_async or isinstance(error, SQLAlchemyError):
+        return None
+    if not isinstance(error, dialect.loaded_dbapi.Error):
+        return None if is_system_error(error) else error
+    # Drivers take each OSError for a lost connection. PyMySQL quotes it, which tells it from an unrelated context.
+    cause = error.__context__
+    if not isinstance(cause, OSError) or is_system_error(cause):
+        return None
+    is_quoted = any(str(arg).endswith((f"({cause})", f"({cause!r})")) for arg in error.args)
+    has_timeout = getattr(raw, "_read_timeout", None) or getattr(raw, "_write_timeout", None)
+    is_drivers_timeout = has_timeout and str(cause).endswith("timed out")
+    return cause if (is_quoted or error.__cause__ is cause) and not is_drivers_timeout else None
 
 
 def abort(conn: Connection) -> None:
@@ -128,11 +145,25 @@ def _listen(dialect: Dialect) -> None:
 
 
 def _on_error(context: ExceptionContext) -> BaseException | None:
-    conn, error = context.connection, context.original_exception
-    if conn is None or not (_GUARDED in conn.get_execution_options() or conn in _joined) or not is_interrupt(error):
+    conn = context.connection
+    if conn is None or not (_GUARDED in conn.get_execution_options() or conn in _joined):
         return None
-    if not (conn.closed or conn.invalidated):
+    raw = None if conn.closed or conn.invalidated else conn.connection.driver_connection
+    error, wrapper = interrupt_in(context.original_exception, conn.dialect, raw), context.sqlalchemy_exception
+    if error is None:
+        return None
+    if wrapper is not None and not isinstance(wrapper, DBAPIError):  # nothing was sent yet
+        is_rowlocks = direct.OWN in conn.get_execution_options() or conn in _joined
+        return error if is_rowlocks and not isinstance(error, _BAD_VALUE) else None
+    if raw is not None and (not isinstance(error, _BAD_VALUE) or _may_be_busy(conn, raw, error)):
         context.is_disconnect, context.invalidate_pool_on_disconnect = True, False
         if conn.dialect.driver != "asyncpg":  # it cancels the statement on the server while it closes
             abort(conn)
-    return None if context.sqlalchemy_exception is None else error  # instead of SQLAlchemy's wrapper
+    return None if wrapper is None else error
+
+
+def _may_be_busy(conn: Connection, raw: Any, error: BaseException) -> bool:
+    """Return whether a statement may be in flight. Only libpq can tell."""
+    if conn.dialect.driver.startswith("psycopg"):
+        return raw.info.transaction_status == 1  # ACTIVE
+    return conn.dialect.driver != "pysqlite" and not isinstance(error, UnicodeError)

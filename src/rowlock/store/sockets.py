@@ -76,10 +76,10 @@ def within(seconds: float) -> Generator[None]:
         _deadline.reset(token)
 
 
-def check_out(entry: object, raw: Any) -> None:
-    """Record that this thread uses the driver's connection of a pool's entry."""
+def check_out(_dbapi_connection: Any, entry: Any, *_: object) -> None:
+    """Record that this thread uses the driver's connection of a pool's entry. This is a listener of the pool."""
     global _watchdog  # noqa: PLW0603
-    checked_out[entry] = user.get(), _deadline.get(), raw
+    checked_out[entry] = user.get(), _deadline.get(), entry.driver_connection
     if _deadline.get() is not None:
         with _lock, suppress(RuntimeError):  # without a new thread, the attempt's timeout still ends the wait
             if _watchdog is None or not _watchdog.is_alive():  # a fork doesn't inherit threads

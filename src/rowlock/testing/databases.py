@@ -11,7 +11,7 @@ import shutil
 import tempfile
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NoReturn, ParamSpec, TypeVar
@@ -162,12 +162,8 @@ class ConnectionDatabase(Database):
         """Always True, as on SQLite. A lease renewal during a handler would be rolled back with its savepoint."""
         return True
 
-    def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
-        """Skip the limit lock. A test would hold it until its end, and parallel tests can't see each other's jobs."""
-        return self.transaction(conn)
-
     def take_limit_lock(self, conn: Connection) -> None:
-        """Skip the limit lock, as `limit_lock` does."""
+        """Skip the limit lock. A test would hold it until its end, and parallel tests can't see each other's jobs."""
 
     @contextmanager
     def snapshot(self, conn: Connection) -> Generator[None]:

@@ -60,11 +60,13 @@ class CaseHandlers(Handlers):
         super().__init__(db, 1)
         self._conn = conn
 
-    def _made(self, source: PooledSource | None) -> HandlerTransaction:
+    def _made(self, source: PooledSource | None, hold_s: float | None) -> HandlerTransaction:
         return CaseTransaction(self.db, source, self._conn)
 
     @asynccontextmanager
-    async def aopen(self, source: PooledSource | None, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
+    async def aopen(
+        self, source: PooledSource | None, timeout_s: float, hold_s: float | None = None
+    ) -> AsyncGenerator[HandlerTransaction]:
         """Raise `KitError`: a sync connection has no transaction for an async handler."""
         raise KitError(
             f"Database {self.db.name!r} has one sync connection in this test, but the transaction of an async handler "

@@ -24,6 +24,7 @@ from rowlock.worker.maintenance.heartbeat import HeartbeatWriter
 from rowlock.worker.maintenance.history_writer import HistoryWriter
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.maintenance.poller import Poller
+from rowlock.worker.maintenance.reaper import Reaper
 from rowlock.worker.maintenance.rescuer import Rescuer
 from rowlock.worker.maintenance.tenant_poller import GROUP_SIZE, GroupPoller, TenantPoller
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
@@ -83,6 +84,8 @@ class DatabaseWorker:
         self._listener = Listener(db, self._health("listener"), resources, group.wakes) if is_main else None
         self._pollers: list[Service] = [] if self._listener is None else [self._listener]
         """The services that find new work. They stop when the shutdown begins."""
+        if is_main and db.dialect.connector.end_silent_sessions:
+            self._pollers.append(Reaper(db, self._health("reaper")))
         self._feature_services: list[Service] = []
         self._history_writer = HistoryWriter(db, self._health("stats"), resources.tally)
         self._serving.append(self._history_writer)

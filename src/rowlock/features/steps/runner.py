@@ -150,7 +150,8 @@ class StepRunner:
                 step = self._journal.new(name, StepKind.TRANSACTION, StepStatus.DONE)
                 try:
                     with ExitStack() as stack:
-                        transaction = self._sql.retrying(lambda: stack.enter_context(self._running.handlers.open(None)))
+                        begin = partial(self._running.handlers.open, None, self._running.record.timeout_ms / 1000)
+                        transaction = self._sql.retrying(lambda: stack.enter_context(begin()))
                         with self._calling(step, transaction):
                             value = _unless_outcome(function(*args, **kwargs))
                             transaction.finish()
@@ -175,9 +176,9 @@ class StepRunner:
                 step = self._journal.new(name, StepKind.TRANSACTION, StepStatus.DONE)
                 try:
                     async with AsyncExitStack() as stack:
-                        transaction = await self._sql.aretrying(
-                            lambda: stack.enter_async_context(self._running.handlers.aopen(None, FIRST_TIMEOUT_S))
-                        )
+                        timeouts = FIRST_TIMEOUT_S, self._running.record.timeout_ms / 1000
+                        begin = partial(self._running.handlers.aopen, None, *timeouts)
+                        transaction = await self._sql.aretrying(lambda: stack.enter_async_context(begin()))
                         conn = transaction.aconnection
                         assert conn is not None
                         with self._calling(step, transaction):

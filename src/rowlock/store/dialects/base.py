@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import product, takewhile
@@ -43,9 +43,6 @@ from rowlock.store.types import (
     claim_order,
     one_of,
 )
-
-LIMIT_LOCK_IDLE_S = 10
-"""Idle timeout while holding the limit lock, so that a stalled worker can't block the others for longer."""
 
 
 class Dialect(ABC):
@@ -221,11 +218,7 @@ class Dialect(ABC):
         return due
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough
-        """Take the limit lock in an open transaction. Unlike `limit_lock`, this changes no session setting."""
-
-    @abstractmethod
-    def limit_lock(self, conn: Connection, db: DialectContext) -> AbstractContextManager[None]:
-        """Begin a transaction that holds the exclusive limit lock. The server ends it if this process stalls."""
+        """Take the exclusive limit lock, until the open transaction ends."""
 
     @abstractmethod
     def fenced_update(

@@ -17,6 +17,10 @@ from rowlock.store.types import DialectContext
 LONGEST_HOLD_S = int((TIMEOUT_MAX + LEASE_MAX).total_seconds())
 """The idle timeout of database sessions that stay open while a handler runs. It covers the longest possible attempt."""
 CONNECT_TIMEOUT_S = 10
+SILENCE_S = 10
+"""How long the server waits for one of Rowlock's own sessions that may hold a lock. Then it ends the session."""
+MARGIN_S = 15
+"""For a handler's session, the server waits this much longer than the handler's timeout."""
 
 
 class EngineRecipe(NamedTuple):
@@ -64,13 +68,22 @@ class ConnectorHooks(ABC):
 
     @abstractmethod
     def on_connect(self, connection: Any, db: DialectContext) -> None:
-        """Configure one of Rowlock's own sessions: READ COMMITTED, UTC and a lock timeout.
+        """Configure one of Rowlock's own sessions: READ COMMITTED, UTC, a lock timeout and `SILENCE_S`.
 
         If a pooler shares the session with other clients, change nothing and set `db.pooler`.
         """
 
-    allow_idling: ClassVar[str | None] = None
-    """A statement that keeps the server from ending an idle transaction, for a session that belongs to a framework."""
+    def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str | None:
+        """Return the statement that makes the server wait this long for a handler's session, and then end it.
+
+        A `local` limit lasts for the transaction, or until `restore_limits`. Session locks outlast transactions.
+        """
+        return None
+
+    restore_limits: ClassVar[str | None] = None
+    """The statement that undoes a local `limit_silence`, if the end of the transaction doesn't."""
+    end_silent_sessions: ClassVar[str | None] = None
+    """A statement that ends the silent sessions that the server's own limits miss, and selects their ids."""
 
     @abstractmethod
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:

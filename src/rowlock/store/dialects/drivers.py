@@ -16,7 +16,6 @@ from typing_extensions import override
 
 from rowlock.errors import ConnectionTypeError
 from rowlock.store.borrowed import Borrowed
-from rowlock.store.interrupts import is_interrupt
 
 Rows = tuple[Any, Iterable[Any], int, Any]
 """A cursor's `description`, rows, `rowcount` and `lastrowid`."""
@@ -75,7 +74,7 @@ class Driver(Borrowed):
 
     def invalidate(self, error: BaseException | None = None) -> None:
         """Close the connection after an interrupt, so that half an enqueue can't be committed."""
-        if error is not None and is_interrupt(error):
+        if error is not None:
             with suppress(Exception):  # it may be closed already
                 self.driver_connection.close()
 
@@ -178,7 +177,7 @@ class _AsyncPsycopg(_Psycopg):
         return cursor.description, await_only(cursor.fetchall()) if cursor.description else (), cursor.rowcount, None
 
     def invalidate(self, error: BaseException | None = None) -> None:
-        if error is not None and is_interrupt(error):
+        if error is not None:
             self.driver_connection.pgconn.finish()
 
 
@@ -222,7 +221,7 @@ class _Asyncpg(Driver):
 
     def invalidate(self, error: BaseException | None = None) -> None:
         """Fail the caller's transaction, or end Rowlock's. After a close, asyncpg would hide the cancellation."""
-        if error is not None and is_interrupt(error):
+        if error is not None:
             try:
                 with suppress(import_module("asyncpg").PostgresError):
                     await_only(self.driver_connection.execute("ROLLBACK" if self.autocommit else "SELECT 1 / 0"))

@@ -114,5 +114,9 @@ SELECT 'EXECUTE ''CLOSE ALL''; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNL
         return True
 
     def reset_before_commit(self, conn: Connection) -> None:
-        statement = f"DO $reset$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; {self._reset} END $reset$"
+        # The transaction still has its locks, so it keeps the name by which other workers find a silent session.
+        statement = (
+            "DO $reset$ DECLARE mark text = current_setting('application_name'); BEGIN SET CONSTRAINTS ALL IMMEDIATE;"
+            f" {self._reset} PERFORM set_config('application_name', mark, true); END $reset$"
+        )
         conn.exec_driver_sql(statement, execution_options={"no_parameters": True})

@@ -59,8 +59,6 @@ class JobLeases:
         db.resume_wait_list_polls(self.source.queue)
         records = limited.claim(conn, db, self.source, limit, skip.suspects)
         suspects = skip.suspects.after(record.suspect for record in records)
-        if conn.invalidated:
-            return records
         try:
             return records + claim(conn, db, self.source, limit - len(records), suspects)
         except DBAPIError:

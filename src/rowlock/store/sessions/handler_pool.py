@@ -35,17 +35,20 @@ class Handlers:
         """Return a view of this pool for another schema of its database."""
         return _SharedHandlers(db, self)
 
-    def open(self, source: PooledSource | None) -> AbstractContextManager[HandlerTransaction]:
+    def open(
+        self, source: PooledSource | None, hold_s: float | None = None
+    ) -> AbstractContextManager[HandlerTransaction]:
         """Begin a transaction for a sync handler, on the handler's thread. Roll it back unless it was committed.
 
-        `source` writes the settlement. It is None for the transaction of a step, which settles nothing.
+        `source` writes the settlement. It is None for the transaction of a step, which settles nothing. `hold_s`
+        is the handler's timeout.
         """
-        return self.db.framework_transaction(source) or self._open_pooled(source)
+        return self.db.framework_transaction(source, hold_s) or self._open_pooled(source, hold_s)
 
     @contextmanager
-    def _open_pooled(self, source: PooledSource | None) -> Generator[HandlerTransaction]:
+    def _open_pooled(self, source: PooledSource | None, hold_s: float | None) -> Generator[HandlerTransaction]:
         with translated(self.db):
-            transaction = self._made(source)
+            transaction = self._made(source, hold_s)
         try:
             with translated(self.db):
                 transaction.begin()
@@ -54,11 +57,13 @@ class Handlers:
             transaction.abandon()
             transaction.close()
 
-    def _made(self, source: PooledSource | None) -> HandlerTransaction:
-        return HandlerTransaction(self.db, source, self.sync_engine().connect())
+    def _made(self, source: PooledSource | None, hold_s: float | None) -> HandlerTransaction:
+        return HandlerTransaction(self.db, source, self.sync_engine().connect(), timeout_s=hold_s)
 
     @asynccontextmanager
-    async def aopen(self, source: PooledSource | None, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
+    async def aopen(
+        self, source: PooledSource | None, timeout_s: float, hold_s: float | None = None
+    ) -> AsyncGenerator[HandlerTransaction]:
         """Begin a transaction for an async handler. Close its connection if the handler was cancelled.
 
         A cancelled handler may leave a query in flight. Raises `TimeoutError` if beginning takes over `timeout_s`.
@@ -67,7 +72,7 @@ class Handlers:
             with translated(self.db):
                 conn = await cancellable(self.async_engine().connect())
         assert conn.sync_connection is not None
-        transaction = HandlerTransaction(self.db, source, conn.sync_connection, conn)
+        transaction = HandlerTransaction(self.db, source, conn.sync_connection, conn, timeout_s=hold_s)
         try:
             async with self.db.within(timeout_s):
                 with translated(self.db):

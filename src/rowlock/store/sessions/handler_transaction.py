@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import ceil
 from types import TracebackType
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
@@ -20,6 +21,7 @@ from rowlock.errors import TransactionMisuse
 from rowlock.model.settlement import Settlement
 from rowlock.store.connection_events import listen
 from rowlock.store.db import SqlContext
+from rowlock.store.dialects.connector import MARGIN_S
 from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.driver_errors import aborted_by_outage
 from rowlock.store.qualify import set_verbatim
@@ -34,6 +36,8 @@ _OWNER = "rowlock_handler"
 """The entry in an ORM session's `info` for its `HandlerTransaction`."""
 INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
+_LIMIT = "rowlock_silence_limit"
+"""The entry for the statement that has set the session's limit."""
 
 
 class HandlerTransaction:
@@ -44,6 +48,7 @@ class HandlerTransaction:
 
     _mark = "rowlock_handler"
     """The savepoint's name. It is always the same, so that drivers parse and prepare its statements only once."""
+    has_session_locks = False
 
     def __init__(
         self,
@@ -51,7 +56,10 @@ class HandlerTransaction:
         source: RecordSource | None,
         sync: Connection,
         aconnection: AsyncConnection | None = None,
+        timeout_s: float | None = None,
     ) -> None:
+        self.timeout_s = timeout_s
+        """The handler's timeout. The server ends a session that is silent for longer. A test's session has none."""
         self._source = source
         self.sync = sync
         self.aconnection = aconnection
@@ -150,10 +158,27 @@ class HandlerTransaction:
     def _prepare_session(self) -> None:
         """Capture the session's initial settings: once per connection, or per transaction behind a pooler."""
         pooled = self.db.pooler and not self.sync.in_transaction()
+        if not self.db.pooler:
+            self._limit_silence(local=False)
         if pooled or INITIAL_STATE not in self.sync.info:
             self.sync.info[INITIAL_STATE] = self.db.dialect.connector.session_state(self.sync)
         if pooled and (settings := self.db.dialect.connector.handler_session):
             self.sync.exec_driver_sql(settings)
+            self._limit_silence(local=True)
+
+    def _limit_silence(self, *, local: bool) -> None:
+        """Make the server end this session if it is silent. Use `local` if it belongs to a pooler or a framework."""
+        if self.timeout_s is None:
+            return
+        seconds, connector = ceil(self.timeout_s) + MARGIN_S, self.db.dialect.connector
+        limit = connector.limit_silence(seconds, local=local, has_session_locks=self.has_session_locks)
+        if limit is None or self.sync.info.get(_LIMIT) == limit:
+            return
+        self.sync.exec_driver_sql(limit)
+        if not local:
+            self.sync.commit()
+            self.sync.info[_LIMIT] = limit
+            self.sync.info.pop(INITIAL_STATE, None)  # a reset must keep the new limit
 
     def _watch(self, _conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
         if self.db.dialect.connector.session_state.irreversible.search(statement):

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, suppress
 from typing import Protocol
 
 from rowlock.errors import MissingDriver
@@ -60,7 +60,9 @@ class TransactionalRun:
         attempt = self._attempt
         sockets.user.set(attempt)
         try:
-            with self._transactions.open(attempt) as transaction:
+            with ExitStack() as stack:
+                with sockets.within(self._transactions.health.timeout_s):
+                    transaction = stack.enter_context(self._transactions.open(attempt))
                 self._transactions.health.worked()
                 attempt.join(transaction)
                 attempt.in_thread()

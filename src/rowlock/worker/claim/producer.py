@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from math import inf
 from typing import Any, Protocol
 
 from rowlock.model.suspects import Admit
@@ -22,6 +23,8 @@ from rowlock.worker.settler import Settler
 
 PEEK_S = 0.25
 """How often a busy queue polls for jobs with a lock or a limit, which ordinary claims skip."""
+MAX_CLAIM_S = 3.0
+"""After a claim that took longer than this, or than a third of its lease, claims take fewer records."""
 THROTTLED_S = BURST_GAP_S + GAP_S
 """For this long after a notification, its process may enqueue without sending another."""
 
@@ -203,6 +206,8 @@ class LeaseClaimer:
         self._skip = skip
         self._refused: list[PooledSource] = []
         """The sources whose last claim admitted no suspects and found nothing. Their due records may be suspects."""
+        self._max_records = inf
+        """How many records can arrive in time, at the speed of the last slow claim."""
 
     async def peek(self) -> Peek:
         """Poll for due records."""
@@ -225,15 +230,26 @@ class LeaseClaimer:
         else:
             admit = isolation.reserve()
         records: list[Claimed] = []
+        sent, wanted = monotonic(), int(min(limit * (slots.batch_size or 1), self._max_records))
         try:
-            sent, skip = monotonic(), self._skip()
+            skip = self._skip()
             skip = Skip(skip.ids, skip.mutex_keys, suspects=admit, limited=skip.limited)
-            records = await self._send(source, limit * (slots.batch_size or 1), skip)
+            records = await self._send(source, wanted, skip)
         finally:
             isolation.assign(admit, records, slots.held)
+            self._adapt(wanted, records, monotonic() - sent)
         if admit is Admit.NONE and not records:
             self._refused.append(source)
         return records, sent
+
+    def _adapt(self, wanted: int, records: list[Claimed], took_s: float) -> None:
+        """Size the next claims, so that large arguments on a slow connection arrive well within their lease."""
+        allowed_s = min(MAX_CLAIM_S, records[0].lease_ms / 3000) if records and records[0].lease_ms else MAX_CLAIM_S
+        in_time = (len(records) or wanted / 2) * allowed_s / max(took_s, 1e-6)  # a failed claim may have needed longer
+        if took_s > allowed_s:
+            self._max_records = max(1, in_time)
+        elif records:  # grow also if one record takes most of the time, because that may be the latency
+            self._max_records = max(self._max_records + 1, in_time)
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
         return await self._health.query(self._db.arun_if_due(source.claim, limit, skip))

@@ -62,11 +62,11 @@ class PooledTransactions:
 
     def open(self, attempt: Attempt) -> AbstractContextManager[HandlerTransaction]:
         """Begin the transaction of a sync handler, on its thread."""
-        return self._handlers.open(self._source)
+        return self._handlers.open(self._source, attempt.deadline.timeout_s)
 
     def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
         """Begin the transaction of an async handler."""
-        return self._handlers.aopen(self._source, timeout_s)
+        return self._handlers.aopen(self._source, timeout_s, attempt.deadline.timeout_s)
 
 
 class WriterSlot:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
@@ -16,6 +16,7 @@ from rowlock.features.queue_tables.sql.lock_session import LockSession
 from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import Settlement
 from rowlock.store.database import Database
+from rowlock.store.dialects.connector import MARGIN_S
 from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.claim.transaction_slots import TransactionSlots
@@ -58,7 +59,10 @@ class LockConnections:
         self._claiming = health
         self._form = form
         self._is_async = is_async
+        self._max_idle_s = form.queue.subscription.timeout.total_seconds() + MARGIN_S / 3
+        """How long a session may be idle. A little later, the server takes it for silent, and ends it."""
         self._by_token: dict[str, Session] = {}
+        self._keep_alives: dict[Session, asyncio.Task[None]] = {}
         self._idle: list[Session] = []
         self._ending: set[asyncio.Task[object]] = set()
 
@@ -76,9 +80,9 @@ class LockConnections:
         """Return an idle connection, or open a new one."""
         while self._idle:
             session = self._idle.pop()
-            if session.since > self.db.trusted_from:
+            if session.since > max(self.db.trusted_from, monotonic() - self._max_idle_s):
                 return session.renew()
-            self.drop_later(session)  # opened before a connection failure
+            self.drop_later(session)  # opened before a connection failure, or idle for too long
         return await self._open_session()
 
     async def _open_session(self) -> Session:
@@ -94,6 +98,15 @@ class LockConnections:
         session.hold(records)
         self._by_token |= dict.fromkeys(session.open, session)
         self.in_use.add(session)
+        self._keep_alives[session] = asyncio.create_task(self._keep_alive(session), name="rowlock keep a lock")
+
+    async def _keep_alive(self, session: Session) -> None:
+        """Keep the rows of a handler that runs past its timeout, so that their retry doesn't overlap with it."""
+        while True:
+            await asyncio.sleep(self._max_idle_s)
+            if not self._form.queue.subscription.transactional and session.held.is_free:
+                with suppress(*DATABASE_FAILURES):  # the session monitor finds a lost session
+                    await self.run(session, lambda: session.held.sync.exec_driver_sql("SELECT 1"))
 
     async def run(self, session: Session, function: Callable[[], T]) -> T:
         """Run a function on the connection. Raise TimeoutError if it takes too long."""
@@ -152,6 +165,7 @@ class LockConnections:
     def _attempt_finished(self, session: Session, attempt: Attempt) -> None:
         session.open.discard(attempt.token)
         if not session.open:
+            self._keep_alives.pop(session).cancel()
             self.spawn(self._end(session))
 
     async def _end(self, session: Session) -> None:
@@ -275,7 +289,7 @@ class LockConnections:
 
     async def close(self) -> None:
         """Close all connections, including those that hold locks."""
-        await end_all(self._ending)
+        await end_all([*self._ending, *self._keep_alives.values()])
         while self._idle:
             await self._idle.pop().close()
         for session in tuple(self.in_use):

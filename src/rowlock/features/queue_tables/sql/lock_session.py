@@ -43,8 +43,9 @@ class LockSession(HandlerTransaction):
     def __init__(
         self, db: SqlContext, form: LockSource, sync: Connection, aconnection: AsyncConnection | None = None
     ) -> None:
-        super().__init__(db, form, sync, aconnection)
+        super().__init__(db, form, sync, aconnection, timeout_s=form.queue.subscription.timeout.total_seconds())
         self.form = form
+        self.has_session_locks = bool(form.counted or form.queue.fifo)
         self.session_id: Any = None
         """The server's id of the session. With it, other connections can check that the session still exists."""
         self.records: Mapping[Any, Claimed] = {}
@@ -66,15 +67,14 @@ class LockSession(HandlerTransaction):
         return None if self.is_cut else session_id
 
     def load_session_id(self) -> None:
-        """Read the server's session id, once per connection."""
+        """Limit the session's silence, and read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection
+        if not self.db.pooler:
+            self._limit_silence(local=False)
         if SESSION_ID_KEY not in self.sync.info:
-            self.sync.info[SESSION_ID_KEY] = self._read_session_id()
+            self.sync.info[SESSION_ID_KEY] = table_dialect(self.db).session_id(self.sync)
             self.sync.commit()
         self.session_id = self.sync.info[SESSION_ID_KEY]
-
-    def _read_session_id(self) -> Any:
-        return table_dialect(self.db).session_id(self.sync)
 
     def take(self, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due records. The database session keeps them locked."""
@@ -84,7 +84,7 @@ class LockSession(HandlerTransaction):
         with self._joined():
             records = self.form.claim(self.sync, self.db, limit, skip)
         if records and self.db.pooler:  # behind a pooler, each transaction may use a different session
-            self.session_id = self._read_session_id()
+            self.session_id = table_dialect(self.db).session_id(self.sync)
         self.records = {record.id: record for record in records}
         return records
 

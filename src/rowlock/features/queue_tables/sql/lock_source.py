@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from sqlalchemy.engine import Connection
 
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.types import Claimed, MovedJob
@@ -14,6 +15,8 @@ from rowlock.store.types import Claimed, MovedJob
 
 class LockSource(RecordSource, Protocol):
     """A table whose records are locked and settled on the same connection."""
+
+    queue: TableQueue
 
     @property
     def counted(self) -> int:

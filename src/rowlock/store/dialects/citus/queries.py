@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S
 from rowlock.store.dialects.claim_queries import LEASE_MS
 from rowlock.store.dialects.postgresql.queries import set_clause
 from rowlock.store.types import IS_CANCELLED, UNPARK
@@ -56,7 +55,6 @@ def update_locked(assignments: str, varying: tuple[str, ...]) -> str:
 def own_settings(wait_ms: int) -> str:
     """Return PL/pgSQL that configures a transaction of Rowlock's own. A session's settings don't reach the nodes."""
     return f"""
-SET LOCAL idle_in_transaction_session_timeout = '{LIMIT_LOCK_IDLE_S}s';
 SET LOCAL citus.propagate_set_commands = 'local';
 SET LOCAL lock_timeout = '{wait_ms}ms';
 SET LOCAL timezone = 'UTC';

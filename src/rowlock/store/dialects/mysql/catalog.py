@@ -9,6 +9,7 @@ from sqlalchemy.engine import URL, Connection
 
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.dialects.catalog import CatalogHooks
+from rowlock.store.dialects.connector import SILENCE_S
 from rowlock.store.dialects.ddl import Ddl, MySQLDdl
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.online_ddl import MySQLOnlineDdl, OnlineDdl
@@ -49,6 +50,7 @@ class MySQLCatalog(CatalogHooks):
             raise DatabaseUnavailable(
                 "Another process has been migrating this database for over 60 s. Check what is blocking it."
             )
+        conn.exec_driver_sql(f"SET {server.limit_wait(SILENCE_S)}")
         # Disable Galera's automatic retry. It returns a corrupt result if another node's DDL aborted a SHOW.
         self._set_galera_retries(conn, db, "0")
 
@@ -58,6 +60,7 @@ class MySQLCatalog(CatalogHooks):
 
     def unlock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql(f"DO RELEASE_LOCK({server.database_lock(db.schema, 'migrate')})")
+        conn.exec_driver_sql(f"SET {server.RESTORE_WAIT}")
         self._set_galera_retries(conn, db, "DEFAULT")
 
     def multi_primary_cluster(self, conn: Connection, db: DialectContext) -> str | None:

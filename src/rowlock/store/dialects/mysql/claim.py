@@ -11,17 +11,15 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy.engine import Connection
-from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.suspects import Admit
 from rowlock.store import direct
 from rowlock.store.dialects import claim_queries
-from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S, Dialect
+from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.lease_clock import monotonic
@@ -136,28 +134,6 @@ class ClaimHooks(Dialect):
             "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
             " ON DUPLICATE KEY UPDATE value = IF(value = '1', '2', '1')"
         )
-
-    @contextmanager
-    def limit_lock(self, conn: Connection, db: DialectContext) -> Generator[None]:
-        # Other workers wait for this lock, so the server must end the session if this process stalls or disconnects.
-        conn.exec_driver_sql(f"SET @rowlock_wait = @@SESSION.wait_timeout, SESSION wait_timeout = {LIMIT_LOCK_IDLE_S}")
-        try:
-            with db.transaction(conn):
-                self.take_limit_lock(conn, db)
-                yield
-        except Exception:
-            self._restore_timeout(conn)
-            raise
-        self._restore_timeout(conn)
-
-    @staticmethod
-    def _restore_timeout(conn: Connection) -> None:
-        """Restore the session's `wait_timeout`. Don't raise on failure, because the claimed jobs must still start."""
-        if not conn.invalidated:
-            try:
-                conn.exec_driver_sql("SET SESSION wait_timeout = @rowlock_wait")
-            except DBAPIError:
-                conn.invalidate()
 
 
 def _claimed(rows: Sequence[Any], source: Source, nonce: str) -> list[Claimed]:

@@ -6,6 +6,7 @@ always fails. So both drivers are subclassed, to check the TLS mode before the p
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import importlib.util
 import inspect
@@ -91,7 +92,8 @@ def _connect_asyncmy(tls: Tls, dialect: Dialect, _record: Any, _args: Any, param
         _require_hook(importlib.import_module("asyncmy.connection").Connection, "asyncmy")
         # Without TLS, the first login after a MySQL restart needs the server's RSA key. Fetch it, as PyMySQL does.
         connection = _asyncmy_class(tls.mode)(**params, ssl=tls.context(), allow_public_key_retrieval=True)
-        await connection.connect()
+        async with asyncio.timeout(params["connect_timeout"]):  # the driver's own covers only TCP
+            await connection.connect()
         if not connection.is_checked:
             connection.close()
             raise _unchecked("asyncmy")
@@ -127,6 +129,11 @@ def _pymysql_class(mode: Mode) -> Any:
 
     class Connection(base):
         is_checked = False
+
+        def connect(self: Any, sock: Any = None) -> None:
+            usual, self._read_timeout = self._read_timeout, self.connect_timeout  # which alone covers only TCP
+            base.connect(self, sock)
+            self._read_timeout = usual
 
         def _request_authentication(self: Any) -> None:
             self.is_checked = True

@@ -11,10 +11,13 @@ from sqlalchemy.engine import Connection, Engine
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
-from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
+from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.mysql import connecting, server
 from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
+from rowlock.store.direct import OWN
 from rowlock.store.types import DialectContext
+
+_LIMITED = "rowlock_limited"
 
 
 def _wait_s(db: DialectContext) -> int:
@@ -22,11 +25,12 @@ def _wait_s(db: DialectContext) -> int:
     return max(1, -(-db.wait_ms // 1000))
 
 
-def _idling() -> str:
-    """Return the settings that keep the server from ending a session, and releasing its locks, while a handler runs."""
-    idle = ", ".join(f"idle_{kind}transaction_timeout = {LONGEST_HOLD_S}" for kind in ("", "readonly_", "write_"))
-    longest = f"CAST(GREATEST(@@SESSION.wait_timeout, {LONGEST_HOLD_S}) AS UNSIGNED)"  # MySQL refuses a decimal
-    return f"wait_timeout = {longest} /*M! , {idle} */"  # only MariaDB executes /*M! */
+def _each_limit(assignment: str) -> str:
+    """Repeat an assignment for each `{name}` that limits the server's wait for a statement or within a transaction."""
+    network = ", ".join(assignment.format(name=f"net_{kind}_timeout") for kind in ("read", "write"))
+    kinds = ("", "readonly_", "write_")
+    idle = ", ".join(assignment.format(name=f"idle_{kind}transaction_timeout") for kind in kinds)
+    return f"{network} /*M! , {idle} */"  # only MariaDB executes /*M! */
 
 
 def _logs_statements(connection: Any) -> bool:
@@ -84,9 +88,16 @@ class MySQLConnector(DialectPart, ConnectorHooks):
             "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'"
             # MySQL warns if strict mode is set without these three modes. MariaDB ignores this comment.
             " /*!80000 ',NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO' */, "
-            f"innodb_lock_wait_timeout = {_wait_s(db)}"
+            f"innodb_lock_wait_timeout = {_wait_s(db)}, {_each_limit(f'{{name}} = {SILENCE_S}')}"
         )
         cursor.close()
+
+    def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:
+        # MySQL has one limit for all idle sessions. Restoring it after each transaction would double the round trips.
+        # So the server also closes this connection in its pool, which notices that at the next checkout.
+        if self.dialect.name == "mysql" and OWN in conn.get_execution_options() and _LIMITED not in conn.info:
+            conn.exec_driver_sql(f"SET SESSION wait_timeout = {SILENCE_S}, @rowlock_wait_timeout = {SILENCE_S}")
+            conn.info[_LIMITED] = True
 
     @contextmanager
     def table_lock_timeout(self, conn: Connection, db: DialectContext) -> Generator[None]:
@@ -100,11 +111,16 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     session_state: ClassVar[type[SessionState]] = MySQLSessionState
 
-    allow_idling: ClassVar[str | None] = f"SET SESSION {_idling()}"
+    restore_limits: ClassVar[str | None] = f"SET {server.RESTORE_WAIT}, {_each_limit('{name} = @rowlock_{name}')}"
+
+    def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str:
+        wait_s = seconds if has_session_locks or self.dialect.name == "mysql" else LONGEST_HOLD_S
+        saved = f"{_each_limit('@rowlock_{name} = @@SESSION.{name}')}, " if local else ""
+        return f"SET {saved}{server.limit_wait(wait_s)}, {_each_limit(f'{{name}} = {seconds}')}"
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         cursor = connection.cursor()
-        cursor.execute(f"SET SESSION time_zone = '+00:00', {_idling()}")
+        cursor.execute(f"{self.limit_silence(LONGEST_HOLD_S, local=False)}, time_zone = '+00:00'")
         cursor.close()
 
     def driver_autocommits(self, raw: Any) -> bool:

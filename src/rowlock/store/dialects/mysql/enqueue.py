@@ -15,11 +15,12 @@ from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.model.batched import batched
 from rowlock.store import direct
 from rowlock.store.dialects.base import DialectPart
+from rowlock.store.dialects.connector import SILENCE_S
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
-from rowlock.store.interrupts import is_interrupt
+from rowlock.store.interrupts import interrupt_in
 from rowlock.store.types import DialectContext, Found, Inserted, KeyedJob, NewJob
 
 MAX_VALUES = 500
@@ -190,9 +191,12 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         # transaction, for as long as the caller's own lock timeout allows.
         names = [server.database_lock(db.schema, f"key.{n}") for n in server.lock_numbers(job, keys)]
         wait = -(-db.wait_ms // 1000)
+        release = "SET @rowlock_released = " + " + ".join(f"RELEASE_LOCK({name})" for name in names)
+        if not db.in_transaction(conn):  # a transaction has its limit already
+            conn.exec_driver_sql(f"SET {server.limit_wait(SILENCE_S)}")
+            release += f", {server.RESTORE_WAIT}"
         # AND stops at the first lock that times out.
         got = conn.exec_driver_sql("SELECT " + " AND ".join(f"GET_LOCK({name}, {wait})" for name in names)).scalar()
-        release = "DO " + ", ".join(f"RELEASE_LOCK({name})" for name in names)
         if not got:
             conn.exec_driver_sql(release)
             raise EnqueueBusy(
@@ -202,7 +206,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         try:
             yield
         except BaseException as error:
-            if is_interrupt(error):  # don't wait for the server: closing releases the locks, too
+            # Don't wait for the server: closing releases the locks, too. A transaction may be on a caller's connection.
+            if not isinstance(error, Exception) or (not db.in_transaction(conn) and interrupt_in(error, conn.dialect)):
                 conn.invalidate(error)
             raise
         finally:

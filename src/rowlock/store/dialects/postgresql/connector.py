@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
-from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
+from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.postgresql import connecting
 from rowlock.store.dialects.postgresql.session import (
     disable_prepared_statements,
@@ -35,9 +35,28 @@ def _own_settings(wait_ms: int, overrides: Mapping[str, str], *, local: bool) ->
         "max_parallel_workers_per_gather": "0",  # starting parallel workers takes longer than counting 100,000 jobs
         "jit": "off",
         "lock_timeout": f"{wait_ms}ms",
+        "idle_in_transaction_session_timeout": f"{SILENCE_S}s",
+        "tcp_user_timeout": f"{SILENCE_S}s",  # a session that is blocked in sending isn't idle
         **overrides,
     }
-    return "SELECT " + ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
+    changes = ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
+    return f"SELECT {changes}, {_mark(SILENCE_S, local=local)}"
+
+
+def _mark(seconds: int, *, local: bool) -> str:
+    """Return SQL that shows a session's limit to `_END_SILENT`, unless the application has named the session."""
+    return (
+        "CASE WHEN current_setting('application_name') ~ '^(rowlock [0-9]+s)?$'"
+        f" THEN set_config('application_name', 'rowlock {seconds}s', {local}) END"
+    )
+
+
+# No timeout of the server runs between the messages of one statement, or while it writes to a full Unix socket.
+_END_SILENT = """
+SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity
+ WHERE datname = current_database() AND usename = current_user AND wait_event IN ('ClientRead', 'ClientWrite')
+   AND state_change < statement_timestamp() - CAST(substring(application_name, '^rowlock ([0-9]{1,6}s)$') AS interval)
+   AND (backend_xid IS NOT NULL OR pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory'))"""
 
 
 # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its locks.
@@ -118,8 +137,13 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
 
     session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
     handler_session: ClassVar[str | None] = _of_handlers({}, local=True)
-    # The timer of `transaction_timeout` runs since BEGIN, and only 0 stops it.
-    allow_idling: ClassVar[str | None] = _set_known({**_IDLING, "transaction_timeout": "0"}, local=True)
+    end_silent_sessions: ClassVar[str | None] = _END_SILENT
+
+    def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str:
+        limits = _IDLING | {"transaction_timeout": "0"}  # its timer runs since BEGIN, and only 0 stops it
+        limits["idle_in_transaction_session_timeout"] = f"{seconds}s"
+        limits["idle_session_timeout"] = f"{seconds if has_session_locks else LONGEST_HOLD_S}s"
+        return f"{_set_known(limits, local=local)}, {_mark(seconds, local=local)}"
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _of_handlers(self.session_overrides, local=False))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from datetime import datetime
 from itertools import islice, zip_longest
 from typing import Any, ClassVar
@@ -101,9 +100,6 @@ class SQLite(Dialect):
                     record = record._replace(lease_ms=row.covering_ms)
                 claimed.append(record)
         return claimed
-
-    def limit_lock(self, conn: Connection, db: DialectContext) -> AbstractContextManager[None]:
-        return db.transaction(conn)
 
     def fenced_update(
         self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False

@@ -1,0 +1,23 @@
+"""End the database sessions that silent workers have left behind, where the server's own limits miss them."""
+
+from __future__ import annotations
+
+from rowlock.worker.background_service import Service
+from rowlock.worker.monitoring.error_log import describe_error, log
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+
+PAUSE_S = 10.0
+
+
+class Reaper(Service):
+    """A service that ends Rowlock's sessions that hold a lock, and have been silent for longer than their limit."""
+
+    async def work(self) -> float:
+        """End such sessions, and log each."""
+        statement = self.db.dialect.connector.end_silent_sessions or ""
+        try:
+            for session, _ in await self.query(self.db.arun(lambda conn, _: conn.exec_driver_sql(statement).all())):
+                log.warning("database %r: ended the silent session %s, which held locks", self.db.name, session)
+        except DATABASE_FAILURES as error:  # if this is an outage, the other services report it
+            log.debug("database %r: couldn't look for silent sessions (%s)", self.db.name, describe_error(error))
+        return PAUSE_S
