@@ -14,8 +14,10 @@ JITTER = 0.1
 """A beat that is late by less than this is no stall."""
 STALL = 0.5
 """The seconds of stalls that count as a cause. It takes 2 s without a renewal to lose a lease."""
-HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay"}
+HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay", "session-abandoned"}
 """The faults of one client that also concern the others, because its open transactions keep their locks."""
+ABANDONED_FOR = 30.0
+"""How long an abandoned session may keep its locks: the timeout of transactional handlers, and the server's margin."""
 
 
 class Causes:
@@ -23,6 +25,10 @@ class Causes:
 
     def __init__(self, events: dict[str, list[Row]], beat: float) -> None:
         self._faults = [each for each in (*events["fault"], *events["missed"]) if each.kind != "clock-skew"]
+        self._faults = [
+            Row(**vars(each) | {"at": each.at + ABANDONED_FOR}) if each.kind == "session-abandoned" else each
+            for each in self._faults
+        ]
         self._injected = [each for each in self._faults if each.event == "fault"]
         self._hosts = {each.worker: each.host for each in events["beat"]}
         self._beat = beat

@@ -26,6 +26,7 @@ from support.waiting import TookTooLong
 
 SLOW_SPELL = "slow-spell"
 SCARCITY = "connections-taken"
+ABANDONED = "session-abandoned"
 
 
 class Network:
@@ -52,6 +53,10 @@ class Network:
         """Leave a client too few connections for a while, as a server at its limit does."""
         return self._inject(SCARCITY, random) if self._proxied else None
 
+    def abandoning(self) -> dict[str, Fault]:
+        """Return the fault that lasts until the server or another worker ends it."""
+        return {ABANDONED: partial(self._inject, ABANDONED)} if self._proxied else {}
+
     def slow_spell(self, name: str, cause: Callable[[], object]) -> bool:
         """Call `cause`, and stop reading from this client in the middle of its next large result."""
         pipe = dict(self._proxies)[name]
@@ -74,7 +79,7 @@ def _serve(url: URL, pipe: Connection) -> None:
         pipe.send(proxy.url)
         while True:
             kind, random = pipe.recv()
-            faults = {**FAULTS, SCARCITY: _take_connections}
+            faults = {**FAULTS, SCARCITY: _take_connections, ABANDONED: _vanish}
             pipe.send(_slow_spell(proxy) if kind == SLOW_SPELL else faults[kind](proxy, random))
 
 
@@ -115,6 +120,16 @@ def _lose_reply(request: bytes, proxy: Proxy, random: Random) -> bool:
     except TookTooLong:
         proxy.disarm()
         return False
+    return True
+
+
+def _vanish(proxy: Proxy, random: Random) -> bool:
+    """Leave a session open on the server, soon after it has begun a transaction."""
+    proxy.vanish(b"BEGIN", later=random.randint(2, 6), alone=True)
+    try:
+        proxy.cut.wait(2)
+    except TookTooLong:
+        return not proxy.disarm()
     return True
 
 

@@ -146,7 +146,7 @@ class Run:
             Injector("commits", {"frozen-at-commit": fleet.freeze_at_commit}, 4 * factor),
             Injector("points", {"stopped-at-fault-point": fleet.stop_at_point}, 8 * factor),
             Injector("statements", {"statement-cut": fleet.cut_statements}, 4 * factor),
-            Injector("network", self._network.faults(), 2 * factor),
+            Injector("network", self._network.faults() | self._network.abandoning(), 2 * factor),
             Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 5 * factor),
         ]
 

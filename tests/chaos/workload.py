@@ -83,7 +83,7 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def _timeout(config: Config) -> float:
-    return config.transaction_lease - 0.5 if config.is_sqlite else 60
+    return config.transaction_lease - 0.5 if config.is_sqlite else 15
 
 
 def create_app(config: Config, **options: Any) -> App:
