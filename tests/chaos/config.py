@@ -41,6 +41,7 @@ QUEUES = {
     "ordered": 1,
     "paused": 4,
     "steps": 4,
+    "sagas": 8,
     "large": 24,
     PROMPT: 64,
     CLOSED: 1,

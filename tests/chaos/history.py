@@ -114,6 +114,8 @@ class History:
         # Jobs with steps, and the jobs that they enqueue, have a rule of their own.
         of_steps = {id: self.jobs.pop(id) for id, job in list(self.jobs.items()) if job.job.startswith("steps.")}
         self.step_jobs_by_item = group(of_steps.values(), lambda job: job.item)
+        attempts = (row for row in self.tables["rowlock_attempt"] if row.job_id in of_steps)
+        self.step_attempts = group(attempts, lambda row: row.job_id)
         apart = of_steps.keys() | self.spot_jobs.keys()
         for name in ("rowlock_attempt", "rowlock_result"):
             self.tables[name] = [row for row in self.tables[name] if row.job_id not in apart]

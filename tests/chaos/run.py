@@ -17,7 +17,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from chaos import aims, scenarios, snapshot, spot_checks, tables, traffic, workload
+from chaos import aims, sagas, scenarios, snapshot, spot_checks, tables, traffic, workload
 from chaos import config as numbers
 from chaos.config import Config
 from chaos.effects import EffectsLog
@@ -115,6 +115,7 @@ class Run:
         self._of_features: list[Producer] = []
         self._wanted_rounds = 0
         self._spot_checks = spot_checks.SpotChecks(self._producer("spot", Client(self._config, cleanup)))
+        self._sagas = sagas.Operator(self._producer("saga", self._operator))
         self._target_injector = Injector("database", target.faults(), target.pause)
         self._injectors = [self._target_injector, *self._client_injectors()]
         self._check_options()
@@ -180,6 +181,7 @@ class Run:
         if options.quiet:
             self._warm_up()
         self._start_workload()
+        saga_operator = self._spawn("sagas", self._sagas.run, self._stop_faults, self._finished)
         self._work_without_faults()
         self._log.write("faults_begin")
         for injector in self._injectors:
@@ -194,13 +196,14 @@ class Run:
         # No worker is restarted for the drain: those that lived through the last faults must do it.
         until = self._query(snapshot.database_time)
         self._log.write("drain", database_time=until)
-        self._wait("draining", lambda: self._query(snapshot.backlog))
+        self._wait("draining", lambda: saga_operator.is_alive() + self._query(snapshot.backlog))
         self._wait("draining schedules", lambda: self._query(snapshot.schedule_backlog, since, until))
         self._spot_checks.drained.set()
         self._wait("ending spot checks", lambda: sum(thread.is_alive() for thread in checks))
         self._finished.set()
         for host in hosts:
             host.terminate()
+        self._sagas.log_status()
         self._query(snapshot.save, options.output / "tables.json")
         self._log.write("finish")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from chaos import chat, handlers, spot_jobs, steps, tables, witness
+from chaos import chat, handlers, sagas, spot_jobs, steps, tables, witness
 from chaos.config import (
     BACKOFF,
     CLOSED,
@@ -69,6 +69,12 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
     declare("steps.chat", chat.chat, keep_result=WEEK, queue="steps")
     declare("steps.part", steps.part, keep_result=WEEK, queue="steps")
     declare("steps.sender", steps.sender, queue="steps")
+    for suffix, attempts in (("", 100), (".once", 1)):
+        declare(f"steps.saga.thread{suffix}", sagas.saga, max_attempts=attempts, queue="sagas")
+        declare(f"steps.saga.async{suffix}", sagas.asaga, max_attempts=attempts, queue="sagas")
+        declare(f"steps.saga.process{suffix}", sagas.saga, max_attempts=attempts, executor="process", queue="processes")
+    declare("steps.undo.thread", sagas.undo, queue="sagas")
+    declare("steps.undo.async", sagas.aundo, queue="sagas")
 
     lease = config.transaction_lease
     in_transaction = {"transactional": True, "queue": "transactional", "lease": lease, "timeout": _timeout(config)}

@@ -402,6 +402,22 @@ BUGS += [
         Change(f"{FEATURES}/steps/sql.py", "ORDER BY s.id LIMIT 1) oldest", "ORDER BY s.id DESC LIMIT 1) oldest"),
     ),
     bug(
+        "saga: the oldest compensation runs first",
+        Change(f"{FEATURES}/steps/compensating.py", "_s.number.desc()", "_s.number"),
+    ),
+    bug(
+        "saga: a cancel of a running saga ends it",
+        Change(f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up]", "if s.id not in asked and s.gives_up]"),
+    ),
+    bug(
+        "saga: compensations don't wait for the children",
+        Change(f"{FEATURES}/steps/compensator.py", "has_stopped &= page.has_stopped", "pass"),
+    ),
+    bug(
+        "saga: a renamed step runs again",
+        Change(f"{FEATURES}/steps/journal.py", "            self.check_order(name, kind)\n", ""),
+    ),
+    bug(
         "queue table: a row loses its last attempt",
         Change(
             f"{FEATURES}/queue_tables/sql/table_queue.py",

@@ -86,6 +86,7 @@ class Evidence:
         self._rows()
         self._spot_checks()
         self._chat()
+        self._sagas()
         self._steps()
 
     def _jobs(self) -> None:
@@ -196,6 +197,41 @@ class Evidence:
         self.tables["rowlock_signal"].append({"job_id": 600, "status": "reported", "value": '"late"'})
         for value in ("heard", "late"):
             self.log("said", 10, item="chat", value=value, job_id=600)
+
+    def _sagas(self) -> None:
+        """One succeeds, one is cancelled with its child, and one is dead after a deploy."""
+        self.saga("done", "succeeded", "do a")
+        self.note("done", 10, "added a", "step a", "returned")
+        self.saga("trip", "cancelled", "do a", "do b", "drop b", "children c short")
+        self.note("trip", 10, "added a", "step a", "added b", "step b", "dropping b", "dropped b", "added c")
+        self.saga("trip/0", "cancelled", "do a", "hold b")
+        self.note("trip/0", 11, "added a", "step a")
+        self.note("trip", 12, "cancel", "cancelled")
+        self.note("trip/0", 103, "undoing a", "undone a")
+        self.note("trip", 104, "undoing c", "undone c", "undoing a", "undone a")
+        self.note("trip/0", 106, "step b", token="frozen")
+        claim = {"job_id": self.rows["trip/0"]["id"], "attempt": 1, "token": "frozen", "worker": "host:9-abc"}
+        self.insert("rowlock_attempt", **claim, outcome="lost", started_at=99, ended_at=102)
+        self.saga("renamed", "dead", "renamed a", "signal")
+        self.note("renamed", 10, "attempt", "added a", "step a", "waits", code="0")
+        self.note("renamed", 12, "attempt", code="1")
+        self.halt("renamed", "StepError")
+        self.log("saga_status", 205, count=1)
+
+    def saga(self, item: str, state: str, *script: str) -> None:
+        payload = json.dumps({"item": item, "script": script})
+        self.rows[item] = row = {"id": 700 + len(self.rows), "job": "steps.saga.thread", "payload": payload}
+        row.update(state=state, max_attempts=100, created_at=9, finished_at=105)
+        self.tables["rowlock_job"].insert(0, row)
+
+    def note(self, item: str, start: float, *events: str, token: str = "valid", **fields: Any) -> None:
+        """Add events to a saga's ledger, one after the other. Each is a kind, and may have a name."""
+        fields |= {"item": item, "job_id": self.rows[item]["id"], "token": token, "attempt_start": start}
+        for number, (kind, _, name) in enumerate(each.partition(" ") for each in events):
+            self.log(f"saga_{kind}", start + number / 100, id=f"{item} {name}".strip(), name=name, **fields)
+
+    def halt(self, item: str, error: str, category: str = "failed", *, has_begun: bool = False) -> None:
+        self.note(item, 13, "halted", has_begun=has_begun, category=category, error=error)
 
     def _steps(self) -> None:
         self.log("order", 9, id="order", item="order", **call(9))
@@ -431,6 +467,28 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "signals: twice": lambda e: e.tables["rowlock_result"][-1].update(value='["v", "0", "1", "2", "early", "early"]'),
     "wake_ups: a short sleep that ended late": lambda e: e.tables["rowlock_step"][0].update(until=12.1),
     "wake_ups: an early end": lambda e: e.event("step_awake", None).update(at=12.5),
+    "saga_endings: purged": lambda e: e.delete("renamed"),
+    "saga_endings: stuck": lambda e: e.rows["trip"].update(state="pending"),
+    "saga_endings: cancelled, but not compensated": lambda e: e.rows["renamed"].update(state="cancelled"),
+    "saga_endings: not reported": lambda e: e.event("saga_status", None).update(count=0),
+    "saga_endings: a success without its step": lambda e: e.events.remove(e.event("saga_step", "done a")),
+    "saga_endings: a success compensates": lambda e: e.note("done", 11, "undoing a"),
+    "saga_endings: a return after a cancel succeeds": lambda e: e.note("done", 9, "cancelled"),
+    "saga_endings: a dropped compensation runs": lambda e: e.note("trip", 105, "undoing b"),
+    "saga_reasons: a deploy compensates": lambda e: e.note("renamed", 14, "undoing a"),
+    "saga_reasons: a failed step waits": lambda e: e.halt("trip", "PlannedFailure"),
+    "saga_reasons: a timeout waits": lambda e: e.halt("trip", "", "timed_out"),
+    "saga_reasons: unchanged code stops": lambda e: e.event("saga_attempt", "renamed").update(code="1"),
+    "saga_reasons: a compensation is cancelled": lambda e: e.halt("trip", "", has_begun=True),
+    "compensation_order: oldest first": lambda e: e.note("trip", 103.5, "undoing a"),
+    "compensation_order: side by side": lambda e: e.event("saga_undone", "trip c").update(at=105),
+    "compensation_order: back to a newer one": lambda e: e.note("trip", 105, "undoing c"),
+    "late_steps: a step with a lease": lambda e: e.note("trip", 105, "step b"),
+    "late_steps: the handler runs again": lambda e: e.note("trip", 105, "attempt"),
+    "late_steps: a child is still compensating": lambda e: e.event("saga_undone", "trip/0 a").update(at=105),
+    "late_steps: another attempt lost the lease": lambda e: e.note("trip/0", 106, "step b"),
+    "late_steps: the attempt was only cancelled": lambda e: e.attempt_of("trip/0").update(outcome="cancelled"),
+    "renamed_steps: it runs again": lambda e: e.note("renamed", 12.5, "step a"),
     "schedules: twice": lambda e: e.duplicate("all20"),
     "schedules: a gap": lambda e: e.delete("all20"),
     "schedules: stopped": lambda e: e.delete("latest30"),
