@@ -58,6 +58,7 @@ def parse() -> tuple[targets.Target, Options, bool]:
         "--rate", type=positive_integer, default=300, metavar="N", help="the maximum plain jobs a second (default: 300)"
     )
     add("--only", action="append", default=[], metavar="FAULT", help="inject only this kind of fault; can be repeated")
+    add("--sagas", action="store_true", help="run only sagas and schedules, which needs much less CPU")
     add("--celery", action="store_true", help="run Celery's tasks with `celery worker`, instead of the mixed workload")
     add("--output", type=Path, metavar="FOLDER", help="a new folder for the report and logs (default: in chaos-out/)")
     values = vars(parser.parse_args())

@@ -67,6 +67,7 @@ class Options:
     rate: float
     is_default: bool
     only: Collection[str]
+    sagas: bool
     output: Path
 
 
@@ -134,6 +135,8 @@ class Run:
             queues.remove("ordered")
         if number != 1 and self._config.is_sqlite:  # there, only one process may serve advisory locks
             queues.remove("chaos_advisory_lock")
+        if self._options.sagas:
+            queues = [queue for queue in queues if queue in {"sagas", "processes", "features"}]
         config = replace(self._config, url=self._network.add_client(name), host=name)
         host = Host(name, config, queues, self._log, scratch)
         self._cleanup.callback(host.kill)
@@ -173,16 +176,10 @@ class Run:
 
         self._spawn("monitor", self._monitor)
         self._spawn("leases", self._record_renewals)
-        checks = [
-            self._spawn(check.__name__, self._spot_checks.repeat, check, self._stop_faults)
-            for check in spot_checks.CHECKS
-        ]
-        self._start_scenarios(self._operator, scenarios.FROM_THE_START)
-        if options.quiet:
-            self._warm_up()
-        self._start_workload()
+        checks = [] if options.sagas else self._start_mixed_workload()
         saga_operator = self._spawn("sagas", self._sagas.run, self._stop_faults, self._finished)
-        self._work_without_faults()
+        if not options.sagas:
+            self._work_without_faults()
         self._log.write("faults_begin")
         for injector in self._injectors:
             arguments = (options.seed, options.only, self._log, self._stop_faults, self._is_fault_due)
@@ -211,6 +208,18 @@ class Run:
         self._producers.append(Producer(name, client, self._log, self._options.seed, lambda: self._fleet.release))
         return self._producers[-1]
 
+    def _start_mixed_workload(self) -> list[threading.Thread]:
+        """Start all work but the sagas. Return the threads of the spot checks."""
+        checks = [
+            self._spawn(check.__name__, self._spot_checks.repeat, check, self._stop_faults)
+            for check in spot_checks.CHECKS
+        ]
+        self._start_scenarios(self._operator, scenarios.FROM_THE_START)
+        if self._options.quiet:
+            self._warm_up()
+        self._start_workload()
+        return checks
+
     def _warm_up(self) -> None:
         """Send only light work. The full workload saturates a small machine, where stalls then explain everything."""
         light, stop = self._producer("light", self._client), threading.Event()
@@ -238,7 +247,7 @@ class Run:
     @property
     def _has_slow_spell(self) -> bool:
         only = self._options.only
-        return self._target.proxied and (not only or SLOW_SPELL in only)
+        return self._target.proxied and not self._options.sagas and (not only or SLOW_SPELL in only)
 
     def _slow_spell(self) -> None:
         """Stop reading from the first worker amid large results. This is the last fault, so no restart hides a hang."""
@@ -312,7 +321,7 @@ class Run:
 
     @property
     def _rounds(self) -> int:
-        return min(producer.rounds for producer in self._of_features)
+        return min((producer.rounds for producer in self._of_features), default=0)
 
     @property
     def _faults(self) -> int:

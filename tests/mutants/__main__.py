@@ -82,6 +82,8 @@ def _rules(tree: Path, mutant: Mutant, database: str, *, full: bool) -> str | No
     command = [sys.executable, "-B", "-m", "chaos", f"--target={database}"]
     if mutant.name.startswith("celery:"):
         command, full = [*command, "--celery"], True
+    elif all(name.startswith("saga:") for name in mutant.name.split("; ")):
+        command, full = [*command, "--sagas"], True
     with mutate(tree, mutant):
         for options in ([],) if full else ([f"--duration={QUIET}"], []):
             run = subprocess.run(

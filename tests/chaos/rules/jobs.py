@@ -130,7 +130,8 @@ def transactional_effects(h: History) -> Cases:
 def liveness(h: History) -> Cases:
     """No worker exited or hung by itself, and work went on"""
     yield from (case(False, failure.detail) for failure in h.events["failure"])
-    yield case(h.committed_items, "no job was committed, so the run proves nothing", (h.setup.at, h.drain.at))
+    has_jobs = h.committed_items or h.events["saga_enqueued"]
+    yield case(has_jobs, "no job was committed, so the run proves nothing", (h.setup.at, h.drain.at))
 
 
 RULES = (
