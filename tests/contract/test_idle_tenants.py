@@ -287,16 +287,37 @@ def test_a_claim_does_not_queue_behind_upkeep(make: Make, database: Database) ->
 
 
 # contract: V4
+@SERVERS
+@pytest.mark.core
+@pytest.mark.rest
+@pytest.mark.usefixtures("one_patient_permit")
+def test_a_schema_does_not_wait_for_the_locked_ones_of_its_group(make: Make, database: Database, dialect: str) -> None:
+    web, program = make(3), make(3, enqueue_wait_ms=60_000)
+    *locked, other = web.names
+    with program.app.worker_thread(), Blocker(database) as blocker:
+        mode = "" if dialect == "postgresql" else "WRITE"
+        blocker.execute(f"LOCK TABLE {', '.join(f'{name}.rowlock_job {mode}' for name in locked)}")
+        wait_until(lambda: program.apart() == locked)
+        web.note.using(schema=other).enqueue("meanwhile")
+        wait_until(lambda: program.ran)
+
+
+# contract: V4
 @POSTGRESQL
 @pytest.mark.usefixtures("one_patient_permit")
-def test_a_shutdown_does_not_wait_for_the_polls_of_locked_schemas(make: Make, database: Database) -> None:
+@pytest.mark.parametrize("retires", [False, True])
+def test_a_shutdown_does_not_wait_for_the_polls_of_locked_schemas(
+    make: Make, database: Database, retires: bool
+) -> None:
     program = make(2, runtime={"shutdown_ms": 300_000}, enqueue_wait_ms=60_000)
     with Blocker(database) as blocker:
         with program.app.worker_thread():
-            tenants = workers(program.app)[0].database_workers[1:]
+            [worker] = workers(program.app)
             blocker.execute(f"LOCK TABLE {', '.join(f'{name}.rowlock_job' for name in program.names)}")
-            producers = [each.producers[0] for each in tenants]
+            producers = [each.producers[0] for each in worker.database_workers[1:]]
             for each in producers:
                 each.slots.resources.threads.call(each.wake)
             wait_until(lambda: all(each.is_polling for each in producers))
+            if retires:
+                asyncio.run_coroutine_threadsafe(worker.finish(), producers[0].slots.resources.loop).result(BOUND)
         assert [each.health.beat.failures for each in producers] == [0, 0]  # no poll was left to time out

@@ -131,10 +131,10 @@ class Database(SqlContext):
         """Return a copy with a separate connection pool, for a thread that must not wait for the shared pool."""
         return self.per_process(Database._copy) if self.has_tenants else self._copy()
 
-    def with_own_connection(self, *, wait_ms: int) -> Database:
-        """Return a copy with one connection of its own, and with this lock timeout."""
+    def with_own_pool(self, size: int | None, *, wait_ms: int) -> Database:
+        """Return a copy with up to `size` connections of its own, and with a lock timeout of at most `wait_ms`."""
         copy = self._copy()
-        copy.pool, copy.wait_ms = 1, wait_ms
+        copy.pool, copy.wait_ms = size, min(self.wait_ms, wait_ms)
         return copy
 
     def _copy(self) -> Database:

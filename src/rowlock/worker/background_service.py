@@ -22,7 +22,7 @@ from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, LONGEST_PAUSE_S, Pauses, ServiceHealth
 from rowlock.worker.monitoring.shortage import shortage_of
-from rowlock.worker.query_limiter import QueryLimiter
+from rowlock.worker.query_limiter import Line, QueryLimiter
 
 T = TypeVar("T")
 MAX_CRASHES = 5
@@ -64,8 +64,7 @@ class Service(ABC):
 
     longest_backoff_s = LONGEST_PAUSE_S
     """The longest pause after a database failure."""
-    leads_to_claims = False
-    """Whether a claim waits for this service's queries. Then they don't queue behind the upkeep of other schemas."""
+    line = Line.UPKEEP
     max_idle_pause_s = 30.0
     """The longest that an idle tenant schema delays this service's next round, while it keeps having work."""
 
@@ -73,7 +72,7 @@ class Service(ABC):
         self.db = db
         self.health = health
         self.limiter: QueryLimiter | None = None
-        """With tenant schemas, `query` waits for its permit."""
+        """With tenant schemas, `query` waits for its permit in the service's `line`."""
         self.first_rest_s = self._rest_s = self._min_interval_s = 0.0
         self._stopped = False
         self._woken = False
@@ -88,7 +87,7 @@ class Service(ABC):
     async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Await a query with a timeout. See `ServiceHealth.query`."""
         with closing(statement):  # close the coroutine even if it is never awaited
-            async with self.limiter.permit(urgent=self.leads_to_claims) if self.limiter else nullcontext():
+            async with self.limiter.permit(self.line) if self.limiter else nullcontext():
                 return await self.health.query(statement, seconds)
 
     @abstractmethod

@@ -65,9 +65,8 @@ class DatabaseWorker:
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
         beat = self._beat("handlers", float("inf")) if handlers.size else Beat("handlers")
         self._handling = TransactionSlots(db, ServiceHealth(self.outage, beat), handlers)
-        self.outage.connect(
-            writes_wait=self._handling.writes_wait, on_recovery=lambda: resources.threads.call(self.wake)
-        )
+        self.outage.writes_wait = self._handling.writes_wait
+        self.outage.on_recovery = lambda: resources.threads.call(self.wake)
         self.producers: list[Producer] = []
         self._job_claimers: dict[Producer, JobClaimer] = {}
         self.renewal_services: list[RenewalService] = []
@@ -93,7 +92,6 @@ class DatabaseWorker:
         self._rests = db.main is not None and db.name in group.limiters
         """Whether the services rest while they have no work."""
         self._poll_s = app.settings.job.poll_ms / 1000
-        self._group_poller: GroupPoller | None = None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
@@ -107,14 +105,8 @@ class DatabaseWorker:
             self.renewal_services += services.renewal
 
     def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
-        db, resources, registry, health, settings = (
-            self.db,
-            self._resources,
-            self.registry,
-            self._health,
-            app.settings.job,
-        )
-        poll_s, lease_s = self._poll_s, registry.shortest_lease_s
+        db, resources, registry, health = self.db, self._resources, self.registry, self._health
+        settings, poll_s, lease_s = app.settings.job, self._poll_s, registry.shortest_lease_s
         sources = {queue: JobLeases(registry.source(queue)) for queue in queues}
         split: dict[str, tuple[JobLeases, ...]] = {}
 
@@ -127,7 +119,7 @@ class DatabaseWorker:
 
         table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues
         settler = Settler(db, health("settler"), table)
-        settler.on_written(self._on_written)
+        settler.on_written = self._on_written
         hooks = JobHooks(self._attachments, on_limit_freed=self._freed, handlers=self._handling.handlers)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
@@ -183,7 +175,7 @@ class DatabaseWorker:
             poller.postpone_first_rounds()
         if registry.limits:  # operators can change a limit only after it is declared
             announcer.first_rest_s = 0.0
-        poller.is_apart = group.limiters[db.name].is_failing
+        poller.is_apart = group.limiters[db.name].is_failing(poller.line)
         group.pollers.append(poller)
         self._pollers.append(poller)
 
@@ -192,8 +184,7 @@ class DatabaseWorker:
         self.db.keep_connection()
         self.start_settling()
         if self.db.tenant is None and (schemas := self._group.pollers):
-            self._group_poller = GroupPoller(self.db, self._health("tenants"), schemas, poll_s=self._poll_s)
-            self._pollers.append(self._group_poller)
+            self._pollers.append(GroupPoller(self.db, self._health("tenants"), schemas, poll_s=self._poll_s))
         for service in [*self._serving, *self._pollers, *self.producers]:
             self._start(service)
 
@@ -268,9 +259,7 @@ class DatabaseWorker:
 
     async def finish(self) -> None:
         """Stop claiming, and wait until every claimed record has its outcome."""
-        for producer in self.producers:
-            producer.stop()
-        await asyncio.wait([self._tasks[producer] for producer in self.producers])
+        await asyncio.wait(self._stop_producers())
         for slots in self.slots:
             await slots.until(lambda slots=slots: slots.open <= 0)
 
@@ -278,9 +267,13 @@ class DatabaseWorker:
         """Stop polling and claiming. Return the producer tasks, which may have a claim in flight."""
         for service in self._pollers:
             self._tasks[service].cancel()
+        for slots in self.slots:
+            slots.drain()
+        return self._stop_producers()
+
+    def _stop_producers(self) -> list[asyncio.Task[None]]:
         for producer in self.producers:
             producer.stop()
-            producer.slots.drain()
             if self._rests and producer.is_polling:  # it may be in line behind hundreds of locked schemas
                 self._tasks[producer].cancel()
         return [self._tasks[producer] for producer in self.producers]
@@ -299,10 +292,9 @@ class DatabaseWorker:
         await end_all(self._tasks.values())
         if self._processes is not None:
             await self._processes.aclose()
-        if self._listener is not None:
-            await self._listener.aclose()
-        if self._group_poller is not None:
-            await self._group_poller.db.aclose()
+        for service in self._pollers:
+            if isinstance(service, Listener | GroupPoller):
+                await service.aclose()
         for settler in self._settlers:
             await settler.close()
         await self._handling.aclose()

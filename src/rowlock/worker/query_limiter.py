@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from enum import Enum
 
 MAX_QUERIES = 2
 STALL_S = 1.0
 """After this long, a query is probably blocked. Its permit is released, so that other schemas can continue."""
 
 Preparation = Callable[[], Awaitable[None]]
+Line = Enum("Line", "CLAIM POLL UPKEEP")
+"""What a query is for: a claim, the search for a schema's work, or anything else. No line waits for another."""
 
 
 class QueryLimits:
-    """The query concurrency limits of one database, for urgent queries or for the others.
+    """The query concurrency limits of one database's line.
 
     Failing schemas have a separate semaphore, so they can't starve healthy schemas or exhaust the connection pool.
     """
@@ -41,31 +44,33 @@ class QueryLimits:
 
 
 class QueryLimiter:
-    """Runs the background queries of one schema, one at a time. Urgent ones have a line of their own.
+    """Runs the background queries of one schema, one at a time in each line.
 
-    `limits` has the limits of each line, by urgency. `prepare` is given if the schema's startup checks haven't passed.
-    It runs before each query until it succeeds.
+    `prepare` is given if the schema's startup checks haven't passed. It runs before each query until it succeeds.
     """
 
-    def __init__(self, limits: Mapping[bool, QueryLimits], prepare: Preparation | None = None) -> None:
+    def __init__(self, limits: Mapping[Line, QueryLimits], prepare: Preparation | None = None) -> None:
         self._limits = limits
         self._prepare = prepare
-        self._locks = {urgent: asyncio.Lock() for urgent in limits}
-        self.is_failing = prepare is not None
-        """Whether the schema's last query has failed."""
+        self._locks = {line: asyncio.Lock() for line in Line}
+        self._failed = set[Line]()
+
+    def is_failing(self, line: Line) -> bool:
+        """Return whether the schema isn't prepared, or its last query in this line or its last poll has failed."""
+        return self._prepare is not None or line in self._failed or Line.POLL in self._failed
 
     @asynccontextmanager
-    async def permit(self, *, urgent: bool) -> AsyncGenerator[None]:
+    async def permit(self, line: Line) -> AsyncGenerator[None]:
         """Wait until the block may send a query. Raises the errors of `prepare`."""
-        line = urgent and self._prepare is None  # one preparation at a time
-        limits = self._limits[line]
-        async with self._locks[line], limits.failing if self.is_failing else limits.healthy():
+        waits_in = line if self._prepare is None else Line.UPKEEP  # one preparation at a time
+        limits = self._limits[waits_in]
+        async with self._locks[waits_in], limits.failing if self.is_failing(line) else limits.healthy():
             try:
                 if self._prepare is not None:
                     await self._prepare()
                     self._prepare = None
                 yield
             except Exception:
-                self.is_failing = True
+                self._failed.add(line)
                 raise
-            self.is_failing = False
+            self._failed.discard(line)

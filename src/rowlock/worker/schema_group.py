@@ -12,7 +12,7 @@ from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.maintenance.listener import Wake
 from rowlock.worker.maintenance.tenant_poller import TenantPoller
-from rowlock.worker.query_limiter import Preparation, QueryLimiter, QueryLimits
+from rowlock.worker.query_limiter import Line, Preparation, QueryLimiter, QueryLimits
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.resources import WorkerResources
 
@@ -40,7 +40,7 @@ class SchemaGroup:
         self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
         if registry.command is not None and len(queues) > 1:  # a host has one pool for all of its queues
             self.pools = dict.fromkeys(queues, SlotPool(max(queues.values())))
-        limits = {urgent: QueryLimits() for urgent in (False, True)}
+        limits = {line: QueryLimits() for line in Line}
         self.limiters = {name: QueryLimiter(limits, prepare) for name, prepare in tenants.items()}
         if tenants:
             self.limiters[db.name] = QueryLimiter(limits)

@@ -78,11 +78,7 @@ class Settler(Service):
         self._take_backs: set[Callable[[], None]] = set()
         self._closed = False
         self._empty = asyncio.Event()
-        self._on_written: Callable[[], None] = lambda: None
-
-    def on_written(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever settlements were written."""
-        self._on_written = callback
+        self.on_written: Callable[[], None] = lambda: None
 
     @property
     def backlog(self) -> int:
@@ -168,7 +164,7 @@ class Settler(Service):
                 self._wait_singly(entry)
             else:
                 self._report_result(entry, result)
-        self._on_written()
+        self.on_written()
         return 0.0
 
     def _take(self) -> list[Entry]:
@@ -279,7 +275,7 @@ class Settler(Service):
                 self._report_result(entry, SettleResult.LOST)
             if not self.backlog:
                 self._empty.set()
-            self._on_written()
+            self.on_written()
 
         task.add_done_callback(done)
 

@@ -79,7 +79,7 @@ class SubscriptionWorker:
         )
         if isinstance(claimer, WriterClaimer):
             claimer.writer.on_free(self.producer.call)
-        self.slots.settler.on_written(self.producer.on_capacity)
+        self.slots.settler.on_written = self.producer.on_capacity
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
         if subscription.max_attempts is not None and queue.column("attempt") is not None:

@@ -19,6 +19,7 @@ from rowlock.worker.background_service import MIN_POLL_S, Service, adaptive_inte
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 from rowlock.worker.monitoring.outage import ServiceHealth
+from rowlock.worker.query_limiter import Line
 from rowlock.worker.settler import Settler
 
 PEEK_S = 0.25
@@ -56,7 +57,7 @@ class Producer(Service):
     others from being claimed. The producer then polls whenever one finishes.
     """
 
-    leads_to_claims = True
+    line = Line.CLAIM
     max_idle_pause_s = 0.0  # a longer pause would delay due jobs
 
     def __init__(
@@ -96,7 +97,7 @@ class Producer(Service):
     async def work(self) -> float:
         """Claim due records. An idle iteration costs one read."""
         slots = self.slots
-        sure = self._expects_work and not (self.limiter and self.limiter.is_failing)
+        sure = self._expects_work and not (self.limiter and self.limiter.is_failing(self.line))
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
         self._is_full |= not slots.resources.is_responding()

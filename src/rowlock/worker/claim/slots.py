@@ -52,9 +52,8 @@ SHORT_IN_PROCESS_S = 0.005
 class SettlementWriter(Protocol):
     """A writer of settlements. It reports the results to `Slots.settled`."""
 
-    def on_written(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever settlements were written."""
-        ...
+    on_written: Callable[[], None]
+    """Called whenever settlements were written."""
 
     @property
     def backlog(self) -> int:

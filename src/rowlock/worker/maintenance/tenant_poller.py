@@ -13,12 +13,13 @@ from rowlock.store.database import Database
 from rowlock.store.db import with_lock_timeout
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import seconds_until_work_in
-from rowlock.worker.background_service import MIN_POLL_S, Service
+from rowlock.worker.background_service import MIN_POLL_S, NoProgress, Service
 from rowlock.worker.claim.producer import Producer
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
+from rowlock.worker.query_limiter import Line
 
 GROUP_SIZE = 32
 """The schemas that one statement polls. PostgreSQL takes about 40 table and index locks for each."""
@@ -40,7 +41,7 @@ class TenantPoller(Service):
     Otherwise it rests, like the schema's `services`, and the `GroupPoller` polls the schema in its turn.
     """
 
-    leads_to_claims = True
+    line = Line.POLL
 
     def __init__(
         self, db: Database, health: ServiceHealth, services: Sequence[Service], *, poll_s: float, schemas: int
@@ -58,6 +59,8 @@ class TenantPoller(Service):
         self._polled_at = self._active_at = -math.inf
         self.is_apart = False
         """Whether the group's statement leaves this schema out, until it has answered alone."""
+        self.apart_db = db
+        """The connections for the polls of a schema that is apart."""
 
     def postpone_first_rounds(self) -> None:
         """Let the services that this one finds work for begin with a rest."""
@@ -79,11 +82,11 @@ class TenantPoller(Service):
         if self.is_apart or (now - self._active_at) / 2 <= min(now - self._polled_at, CYCLE_S):
             self._polled_at = now
             try:
-                await _poll(self, [self])
-            except DATABASE_FAILURES:
+                await _poll(self, self.apart_db if self.is_apart else self.db, [self])
+            except DATABASE_FAILURES as error:
                 self.is_apart = True
                 self.deliver([0.0] * len(self.probes), now)  # a locked table must stop only the services that need it
-                raise
+                raise NoProgress(describe_error(error)) from None  # if it lasts, those services report an outage
             self.is_apart = False
         return self._poll_s
 
@@ -106,7 +109,11 @@ class GroupPoller(Service):
     """
 
     def __init__(self, db: Database, health: ServiceHealth, schemas: Sequence[TenantPoller], *, poll_s: float) -> None:
-        super().__init__(db.with_own_connection(wait_ms=min(db.wait_ms, LOCK_WAIT_MS)), health)
+        super().__init__(db.with_own_pool(1, wait_ms=LOCK_WAIT_MS), health)
+        # The healthy schemas of a failed group wait in line with the locked ones, so each of those must fail quickly.
+        self._apart_db = db.with_own_pool(db.pool, wait_ms=LOCK_WAIT_MS)
+        for each in schemas:
+            each.apart_db = self._apart_db
         groups = list(batched(schemas, GROUP_SIZE))
         self._groups = cycle(groups)
         self._poll_s = poll_s
@@ -115,11 +122,12 @@ class GroupPoller(Service):
     async def work(self) -> float:
         """Poll the next group. If that fails, set its schemas apart, to find the one that is broken."""
         began, outage = monotonic(), self.health.outage
+        for db in self.db, self._apart_db:
+            db.trusted_from = max(db.trusted_from, outage.db.trusted_from)  # reconnect after a failover
         if not (schemas := [each for each in next(self._groups) if not each.is_apart]):
             return self._poll_s
-        self.db.trusted_from = max(self.db.trusted_from, outage.db.trusted_from)  # reconnect after a failover
         try:
-            await _poll(self, schemas)
+            await _poll(self, self.db, schemas)
         except DATABASE_FAILURES as error:
             log.debug("database %r: the poll of several schemas failed (%s)", self.db.name, describe_error(error))
             is_down = isinstance(error, DatabaseUnavailable) and outage.is_ongoing
@@ -130,11 +138,16 @@ class GroupPoller(Service):
         took_s = monotonic() - began
         return max(MIN_POLL_S, max(self._poll_s, min(PAUSE_FACTOR * took_s, self._longest_pause_s)) - took_s)
 
+    async def aclose(self) -> None:
+        """Close the connections."""
+        await self.db.aclose()
+        await self._apart_db.aclose()
 
-async def _poll(sender: Service, schemas: Sequence[TenantPoller]) -> None:
+
+async def _poll(sender: Service, db: Database, schemas: Sequence[TenantPoller]) -> None:
     """Send one statement for these schemas. All schemas of a database have the same services."""
     polled_at = monotonic()
     read, probes = with_lock_timeout(seconds_until_work_in), list(schemas[0].probes.values())
-    found = await sender.query(sender.db.aread(read, [each.db for each in schemas], probes))
+    found = await sender.query(db.aread(read, [each.db for each in schemas], probes))
     for each, waits in zip(schemas, found, strict=True):
         each.deliver(waits, polled_at)

@@ -81,10 +81,6 @@ class Outage:
         self.on_recovery: Callable[[], None] = lambda: None
         """Called when one service recovers while others are still backing off. It may run on the renewal thread."""
 
-    def connect(self, *, writes_wait: Callable[[], bool], on_recovery: Callable[[], None]) -> None:
-        """Set the callbacks. They aren't constructor arguments, because their targets are created later."""
-        self.writes_wait, self.on_recovery = writes_wait, on_recovery
-
     @property
     def is_recent(self) -> bool:
         """Whether an outage is ongoing or just ended. Leases lost in that time don't count as crashes."""

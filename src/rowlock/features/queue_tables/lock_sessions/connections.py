@@ -53,7 +53,7 @@ class LockConnections:
         self.in_use: set[Session] = set()
         """The sessions that currently hold locks. The session monitor's thread also reads this set."""
         self._on_outage: Callable[[Session], None] = lambda _: None
-        self._on_written: Callable[[], None] = lambda: None
+        self.on_written: Callable[[], None] = lambda: None
         self._resources = resources
         self._handlers = handling.handlers
         self._claiming = health
@@ -69,10 +69,6 @@ class LockConnections:
     def on_outage(self, callback: Callable[[Session], None]) -> None:
         """Call `callback` whenever a connection is lost during a database outage."""
         self._on_outage = callback
-
-    def on_written(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever settlements were written."""
-        self._on_written = callback
 
     # --- a connection for a claim -----------------------------------------------------------------------------
 
@@ -271,7 +267,7 @@ class LockConnections:
                 self.db.name,
                 describe_error(error),
             )
-        self._on_written()
+        self.on_written()
 
     @property
     def outage_grace_s(self) -> float:
