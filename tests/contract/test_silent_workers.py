@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -154,9 +154,9 @@ async def test_the_limits_hold_behind_a_pooler(  # contract: K2
 ) -> None:
     if database.dialect != "postgresql" or pooler.found() is None:
         pytest.skip("this needs PostgreSQL and PgBouncer")
-    with ExitStack() as stack:
-        app_factory()
-        await hand_over(app_factory, database, stack.enter_context(pooler.pooled(database)), kind, MARK, later)
+    app_factory().close()
+    with pooler.pooled(database) as url:
+        await hand_over(app_factory, database, url, kind, MARK, later)
 
 
 @pytest.mark.slow
