@@ -229,8 +229,8 @@ class KeyTaken(RowlockError):
 
     def __init__(self, id: int, holder: int) -> None:
         super().__init__(
-            f"job {id} can't run again, because the active job {holder} has the same key. Wait until job {holder} has "
-            "ended, or cancel it."
+            f"job {id} can't be pending again, because the active job {holder} has the same key. Wait until "
+            f"job {holder} has ended, or cancel it."
         )
         self.id = id
         self.holder = holder

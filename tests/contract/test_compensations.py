@@ -405,6 +405,24 @@ def test_a_metric_counts_the_jobs_that_wait_for_a_person(sagas: Sagas) -> None: 
     assert [sample.value for sample in metric.samples] == [1]
 
 
+@pytest.mark.parametrize("then", ["cancel", "signal"])
+def test_a_key_reaches_a_job_that_waits_for_a_person(sagas: Sagas, then: str) -> None:  # contract: U21
+    def middle(ctx: Context) -> None:
+        if sagas.entered == 1:
+            raise KeyError
+        wait(ctx)
+
+    order = sagas.declare(middle, max_attempts=1).using(key="k")
+    sagas.shop.run(id := order.enqueue().id)
+    if then == "cancel":
+        assert [sagas.jobs.cancel(job=job, key="k", dry_run=True).ids for job in ("other", "order")] == [(), (id,)]
+        sagas.jobs.cancel(job="order", key="k")
+    else:
+        assert order.signal(paid, True) == id
+        sagas.jobs.replay(id)
+    assert (sagas.end(id)[0], sagas.calls) == (("cancelled", UNDONE) if then == "cancel" else ("succeeded", BEGUN))
+
+
 def test_the_cancel_of_a_dead_job_needs_its_key(sagas: Sagas) -> None:  # contract: U21
     order = sagas.declare(raising(KeyError()), max_attempts=1).using(key="k")
     sagas.shop.run(id := order.enqueue().id)
@@ -468,6 +486,8 @@ def test_a_dead_compensation_holds_up_the_older_ones_until_a_replay(sagas: Sagas
     # contract: U20, U22
     id, refund = sagas.stuck()
     assert (sagas.calls, sagas.reported()["outstanding_compensation"], sagas.jobs.cancel(id)) == (BEGUN, 1, "dead")
+    assert (sagas.jobs.explain(refund).facts["compensates"], sagas.jobs.get(id).run_at <= sagas.t.now) == (id, True)
+    assert f"job {refund}" in sagas.jobs.explain(id).sentence
     sagas.failing.clear()
     if first == "both":
         assert sagas.jobs.replay(state="dead").count == 2

@@ -394,7 +394,7 @@ class StoredJobs:
         await. The job is then cancelled and never tried again, unless the handler has completed its work.
 
         A job with compensations stays pending until they have run. It can also be cancelled while it is dead or
-        blocked, by its id or with a filter by that state. Cancelling a job again changes nothing.
+        blocked, by its id or key, or with a filter by that state. Cancelling a job again changes nothing.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.

@@ -150,7 +150,7 @@ cancel = _command(
     unless --yes is given.
 
     A job with compensations runs them first, unless --force is given. It can also be cancelled while it is dead or
-    blocked, by its ID or with that --state. Cancelling a job again changes nothing.
+    blocked, by its ID or --key, or with that --state. Cancelling a job again changes nothing.
 
     \b
     Examples:

@@ -392,7 +392,8 @@ class ConfiguredJob(Generic[P, H]):
             The id of the job.
 
         Raises:
-            NotFound: No job with this key is pending or running, or the job with this id is gone or has succeeded.
+            NotFound: No job with this key is pending, running, or stopped with outstanding compensations. Or the job
+                with this id is gone or has succeeded.
             EncodeError: The value doesn't fit the signal's type. Nothing is written.
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
             RowlockError: The errors of `enqueue` that are about the connection.

@@ -141,9 +141,9 @@ def _end(conn: Connection, db: Database, job: Any, problem: str | None) -> Advan
     """End a locked job. It keeps the reason of its end, so that it ends the same way after a replay."""
     is_cancelled = problem is None and job.error_category == ErrorCategory.CANCELLED
     state, now = State.CANCELLED if is_cancelled else State.DEAD, db.dialect.now(db)
-    change = f"state = '{state}', finished_at = {now}, checkpoint_at = {now}"  # retention counts from the latter
+    change = f"state = '{state}', run_at = {now}, finished_at = {now}, checkpoint_at = {now}"  # the last for retention
     if problem is None:
-        change += f", compensation = '{Compensation.DONE}', run_at = {now}"
+        change += f", compensation = '{Compensation.DONE}'"
     conn.execute(uncached(db.dialect.update_jobs(change, [job.id])), db.now_params())
     ended = MovedJob(job.id, as_str(job.job), as_str(job.queue), 0, state, job.error_category)
     return Advanced(ended=ended, problem=problem)

@@ -32,6 +32,7 @@ from rowlock.store.admin import audit
 from rowlock.store.admin.records import MAX_ID
 from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
+from rowlock.store.jobs.endings import stopped_with_key
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.types import as_str
 
@@ -303,6 +304,9 @@ def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[in
             gone: list[int] = yield Step(lambda conn: list(conn.scalars(succeeded)), On.OUTSIDE_SNAPSHOT)
             found = [id for id in found if id not in gone]
         found += committed
+    if not found and isinstance(receiver, str):  # a new job with the key would repeat the work of such a one
+        stopped: list[Any] = yield Step(lambda conn: stopped_with_key(conn, db, receiver))
+        found = [row.id for row in stopped if as_str(row.job) in job._names]
     if found:
         return max(found)
     if isinstance(receiver, int):

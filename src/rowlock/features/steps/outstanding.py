@@ -28,7 +28,7 @@ from rowlock.store.jobs import endings
 from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.types import JobVersion, one_of, uncached
 
-_s = schema.step.c
+_s, _member = schema.step.c, schema.batch_job.c
 _IS_OWED = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OWED))} AND j.{endings.MAY_NOT_END}"
 
 
@@ -68,7 +68,7 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, obj
     """Return how far a job is with its compensations, and what an operator can do."""
     phase = conn.scalar(select(schema.job.c.compensation).where(schema.job.c.id == id))
     if phase is None:
-        return None
+        return _explain_own_job(conn, id)
     if phase in {Compensation.DONE, Compensation.DROPPED}:
         how = "it has been compensated" if phase == Compensation.DONE else "its compensations were dropped"
         return f"{how}, so only a restart runs it again", {"compensation": phase}
@@ -80,8 +80,25 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, obj
     elif state in {State.DEAD, State.BLOCKED} and phase == Compensation.OUTSTANDING:
         clause += ": a replay goes on with its handler, and a cancel compensates"
     elif state is State.DEAD:
-        clause += f": a replay goes on with {names[0]!r}, which has failed" if names else ": a replay ends it"
+        clause += ": a replay goes on with them, and repeats none that has succeeded"
+        begun = f"""
+SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch
+  JOIN rowlock_job c ON c.id = m.job_id
+ WHERE s.job_id = :id AND s.kind = '{StepKind.COMPENSATION}' AND s.status = 'again'"""
+        clause += "".join(
+            f" ({row.name!r} is job {row.id}, {row.state})" for row in fetch(conn, text(begun), {"id": id})
+        )
     return clause, {"compensation": phase, "outstanding": names}
+
+
+def _explain_own_job(conn: Connection, id: int) -> tuple[str, dict[str, object]] | None:
+    """Return which compensation a job runs, if any."""
+    found = select(_s.job_id, _s.name, _s.status).join(schema.batch_job, _member.batch == _s.batch)
+    row = conn.execute(found.where(_member.job_id == id, _s.kind == StepKind.COMPENSATION.value)).first()
+    if row is None:
+        return None
+    advice = f": replay job {row.job_id}, so that the older ones run, too" if row.status == StepStatus.AGAIN else ""
+    return f"it is compensation {row.name!r} of job {row.job_id}{advice}", {"compensates": row.job_id}
 
 
 def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:

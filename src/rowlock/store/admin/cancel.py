@@ -16,6 +16,7 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.bulk import (
     BulkResult,
+    IdPage,
     ProgressCallback,
     audit_context_of,
     in_batches,
@@ -94,7 +95,7 @@ def cancel_all(
 ) -> Operation[BulkResult]:
     """Cancel all jobs that match, or the `limit` oldest of them, in order of id.
 
-    Dead and blocked jobs match only a filter by their state. Raises `InvalidState` for succeeded or cancelled ones.
+    Dead and blocked jobs match only by their state or key. Raises `InvalidState` for succeeded or cancelled ones.
     """
     refuse_state(filter, (*ACTIVE, *DEAD_LETTERS), "cancelled")
     audit = AuditContext(audit_context_of(filter), by)
@@ -103,11 +104,16 @@ def cancel_all(
         result = yield from _batch(db, filter, ids, audit, entry, dry_run=dry_run, force=force)
         return BulkResult(len(result.changed), len(result.conflicts), ids=tuple(sorted(result.changed))), result.entry
 
-    return (
-        yield from in_batches(
-            lambda after, conn: oldest_page(conn, db, filter, ACTIVE, after, ()), next_batch, limit, progress
-        )
-    )
+    def page(after: int, conn: Connection) -> IdPage:
+        ids, following = oldest_page(conn, db, filter, ACTIVE, after, ())
+        if not after and filter.state is None and "key" in filter.values:
+            stopped = [row.id for row in endings.stopped_with_key(conn, db, filter.values["key"])]
+            ids = sorted(
+                {*ids, *still_matching(conn, db, filter, [id for id in stopped if id in (filter.ids or [id])])}
+            )
+        return ids, following
+
+    return (yield from in_batches(page, next_batch, limit, progress))
 
 
 def _effect(row: Any, *, force: bool) -> State | None:

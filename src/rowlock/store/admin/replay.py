@@ -14,7 +14,7 @@ from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import DUE_AGAIN, ChosenJob, Holders, Requeue, Requeued
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued, due_again
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.database import Database
 from rowlock.store.dialects.base import fetch
@@ -90,7 +90,7 @@ class Replay(RunAgain):
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        more = f"{DUE_AGAIN}, {_RESET_ATTEMPTS}, {_FORGET_CANCEL}"
+        more = f"{due_again(self.db)}, {_RESET_ATTEMPTS}, {_FORGET_CANCEL}"
         made = Requeue(self.db, more, held, dry_run=dry_run).run(conn, rows)
         if made.ids and not dry_run:
             if self.force:

@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.model.settlement import State
 from rowlock.store.db import SqlContext, database_now, savepoint
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
-from rowlock.store.jobs.endings import IS_DEFERRED
+from rowlock.store.jobs.endings import IS_DEFERRED, never
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.types import UNPARK, Found, uncached
@@ -37,8 +37,6 @@ UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
 
 _PENDING = f"state = 'pending', finished_at = NULL, lease_expires_at = NULL, {UNPARK}"
-DUE_AGAIN = f"run_at = CASE WHEN (state = 'cancelled' OR {IS_DEFERRED}) AND run_at > :now THEN run_at ELSE :now END"
-"""The SET clause of a replay's `run_at`: now, unless the job is cancelled or its end is deferred."""
 
 
 class Requeued(NamedTuple):
@@ -52,6 +50,12 @@ class Requeued(NamedTuple):
     """The deduplication keys that the requeued jobs now hold."""
     new_ids: tuple[int, ...] = ()
     """The jobs that a rerun created."""
+
+
+def due_again(db: SqlContext) -> str:
+    """Return the SET clause of a replay's `run_at`: now, except that a cancelled job keeps a future one."""
+    kept = "WHEN state = 'cancelled' AND run_at > :now THEN run_at"
+    return f"run_at = CASE WHEN {IS_DEFERRED} THEN {never(db)} {kept} ELSE :now END"
 
 
 def held_outside(db: SqlContext, rows: Sequence[ChosenJob]) -> Operation[Holders]:

@@ -14,7 +14,7 @@ from rowlock.model.settings.settings import JobSettings
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import DUE_AGAIN, ChosenJob, Holders, Requeue, Requeued
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued, due_again
 from rowlock.store.database import Database
 from rowlock.store.types import JobVersion
 
@@ -70,7 +70,7 @@ class ReplayRunnable(Change):
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, f"{DUE_AGAIN}, {_NOT_TRIED}", held, dry_run=dry_run).run(conn, rows)
+        return Requeue(self.db, f"{due_again(self.db)}, {_NOT_TRIED}", held, dry_run=dry_run).run(conn, rows)
 
 
 def why_not(versions: KnownVersions, row: Any) -> str | None:

@@ -7,8 +7,9 @@ and ends it. Settlement, rescue and cancel all ask here.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Any
 
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import StepError
@@ -17,7 +18,9 @@ from rowlock.model.durations import MAX_DELAY
 from rowlock.model.error_text import class_path
 from rowlock.model.settlement import ErrorCategory
 from rowlock.model.steps import Compensation
+from rowlock.store import schema
 from rowlock.store.db import SqlContext
+from rowlock.store.dialects.base import fetch
 from rowlock.store.types import UNPARK, uncached
 
 MAY_NOT_END = f"compensation IN ('{Compensation.OUTSTANDING}', '{Compensation.RUNNING}')"
@@ -56,10 +59,21 @@ def uncompensated(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
     return count, oldest
 
 
+def stopped_with_key(conn: Connection, db: SqlContext, key: str) -> list[Any]:
+    """Return `id` and `job` of the dead or blocked jobs with this key whose work can still go on, oldest first."""
+    c = schema.job.c
+    stopped = text(f"{MAY_NOT_END} AND compensation = '{Compensation.OUTSTANDING}' AND state IN ('dead', 'blocked')")
+    return sorted(fetch(conn, select(c.id, c.job).where(stopped, c.key == db.dialect.as_text(key))))
+
+
+def never(db: SqlContext) -> str:
+    """Return the `run_at` of a job whose end is deferred, as SQL."""
+    return f"'{db.dialect.to_db(db.clock.host_now() + MAX_DELAY)}'"
+
+
 def deferral(db: SqlContext, category: ErrorCategory | None) -> str:
     """Return the SET clause that defers a job's end, without its state. `category` replaces the reason of the end."""
-    never = db.dialect.to_db(db.clock.host_now() + MAX_DELAY)
-    change = f"compensation = '{Compensation.RUNNING}', attempt = 0, expires_at = NULL, run_at = '{never}'"
+    change = f"compensation = '{Compensation.RUNNING}', attempt = 0, expires_at = NULL, run_at = {never(db)}"
     if category is ErrorCategory.CANCELLED:
         change += ", error_class = NULL, error_summary = NULL"
     return change if category is None else f"{change}, error_category = '{category}'"
