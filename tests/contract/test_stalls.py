@@ -26,6 +26,7 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.store import engines, interrupts
 from rowlock.store.engines import is_cut
 from rowlock.worker import settler
+from rowlock.worker.claim.producer import JobClaimer
 from rowlock.worker.maintenance import listener
 from rowlock.worker.monitoring import health, outage
 from rowlock.worker.process import serve
@@ -273,11 +274,13 @@ async def test_a_transaction_that_cannot_begin_frees_its_slot(  # contract: K2
         proxy.mode("reset")  # ends the login's thread
 
 
-@SERVERS
+@pytest.mark.databases("postgresql", reason="K2: elsewhere, a lease begins after its job has arrived")
 async def test_a_claim_that_arrives_after_its_lease_is_followed_by_smaller_ones(  # contract: K2
-    app_factory: Callable[..., App], database: Database, proxy: Proxy
+    app_factory: Callable[..., App], database: Database, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     live = Live(app_factory, database, url=proxy.url, workers=16, lease_ms=1000)
+    sizes, send = list[int](), JobClaimer._send
+    monkeypatch.setattr(JobClaimer, "_send", lambda *args: sizes.append(args[2]) or send(*args))
 
     @live.jobs.job(name="work", max_attempts=20, timeout=30)
     async def work(text: str) -> None: ...
@@ -285,8 +288,9 @@ async def test_a_claim_that_arrives_after_its_lease_is_followed_by_smaller_ones(
     jobs = work.enqueue_many(["x" * 200_000] * 16)
     proxy.reply_rate = 2_000_000
     async with live.worker():
-        await wait_until_async(lambda: any(event.outcome == "succeeded" for event in live.told("settled")))
+        await wait_until_async(lambda: len(sizes) >= 3)
         proxy.reply_rate = inf
+        assert sizes[0] == 16 > max(sizes[1:3])
         for job in jobs:
             assert (await live.ended(job)).state == "succeeded"
 
