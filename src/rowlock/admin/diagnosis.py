@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
+from itertools import islice
 from operator import attrgetter
 
 from sqlalchemy.engine import Connection
@@ -19,6 +20,7 @@ from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import MAX_TIMEOUTS, State
 from rowlock.model.validation import counted
 from rowlock.store import history, workers
+from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.failures import Failure, failures
 from rowlock.store.admin.stalled import MAX_FOUND, due_versions, held_locks, overruns, parked_jobs
 from rowlock.store.database import Database
@@ -55,10 +57,10 @@ class Diagnosis:
         """Apply all rules."""
         yield from self._no_workers()
         waiting = {each.name for each in self.queues if each.pending.due and not (each.paused_at or each.table)}
-        missing = list(self._missing_commands(waiting))
-        yield from missing
+        causes = [*self._missing_commands(waiting), *islice(self._held_by_sessions(), MAX_FOUND)]
+        yield from causes
         for queue in self.queues:
-            is_explained = any(each.queue == queue.name for each in missing)
+            is_explained = any(each.queue == queue.name for each in causes)
             found = [*(() if is_explained else self._waiting(queue)), *(self._table(queue) if queue.table else ())]
             yield from (replace(each, queue=queue.name, table=queue.table) for each in found)
         if served := waiting & self._served:
@@ -118,6 +120,24 @@ class Diagnosis:
                     count=count,
                     queue=queue,
                 )
+
+    def _held_by_sessions(self) -> Iterator[Problem]:
+        for queue in self.queues:
+            if queue.table or queue.paused_at or queue.name not in self._served:
+                continue
+            before = self._now - min(GRACE, self._max_wait)
+            for id_, is_limited in first_overdue(self._conn, self._db, queue.name, before).items():
+                if blocker := blocker_of(self._conn, self._db, id_, is_limited=is_limited):
+                    yield Problem(
+                        ProblemKind.HELD_BY_SESSION,
+                        f"No worker can take job {id_} of queue {queue.name!r}, because {blocker}",
+                        "Other jobs may wait for it, too. End that session if its transaction doesn't end by itself.",
+                        ("jobs", "explain", str(id_)),
+                        count=1,
+                        queue=queue.name,
+                        job_id=id_,
+                    )
+                    break
 
     def _waiting(self, queue: QueueInfo) -> Iterator[Problem]:
         name, due, oldest = queue.name, queue.pending.due, queue.pending.oldest

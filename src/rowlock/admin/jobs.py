@@ -202,7 +202,7 @@ class StoredJobs:
             NotFound: There is no such job.
         """
         db = self._database(database)
-        return db.run(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
+        return db.run(explain, checked_id(id), *self._known(db), error_text=error_text)
 
     def attempts(self, id: int | str, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
         """Return a job's latest unsuccessful attempts, newest first.

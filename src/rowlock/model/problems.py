@@ -25,6 +25,8 @@ class ProblemKind(StrEnum):
     """Jobs are due in a queue that no running worker serves."""
     UNKNOWN_JOB = "unknown_job"
     """Jobs are due whose name or signature no running worker declares."""
+    HELD_BY_SESSION = "held_by_session"
+    """Workers can't take jobs, because a database session holds their rows or the limit lock."""
     OVERRUN = "overrun"
     """Jobs still run after their timeout. Their next attempts wait until they have ended."""
     HELD_LOCK = "held_lock"

@@ -1,4 +1,4 @@
-"""Explain why a job isn't running, or how it ended. This only reads, and waits for no lock."""
+"""Explain why a job isn't running, or how it ended. This changes nothing."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from rowlock.model.payload.signature_changes import signature_changes
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.suspects import Suspicion
 from rowlock.store import payload_schemas, schema
+from rowlock.store.admin.blockers import blocker_of
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
 from rowlock.store.admin.runnable import KnownVersions, own_jobs, why_not
@@ -54,6 +55,8 @@ class Reason(StrEnum):
     """The job is due, but another job with the same lock is running."""
     LIMITED = "limited"
     """The job is due, but its concurrency or rate limit is reached."""
+    HELD_BY_SESSION = "held_by_session"
+    """The job is due or its lease has expired, but a database session holds its row or the limit lock."""
     NO_WORKER = "no_worker"
     """The job is due, but no worker that can run it was seen recently."""
     NO_PROGRAM = "no_program"
@@ -98,11 +101,26 @@ def explain(
     conn: Connection, db: Database, id: int, versions: KnownVersions, unknown_ms: int, *, error_text: bool = True
 ) -> Explanation:
     """Explain why job `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
-    record = get(conn, db, id)
+    with db.snapshot(conn):
+        record = get(conn, db, id)
+        if record.error_summary and not error_text:
+            record = replace(record, error_summary=HIDDEN)
+        found = _explain(conn, db, record, versions, unknown_ms)
+    if found.reason not in {Reason.WAITING, Reason.NO_WORKER, Reason.LEASE_EXPIRED}:
+        return found
+    is_limited = record.state is State.PENDING and bool(record.lock_name or record.limit_name)
+    if (blocker := blocker_of(conn, db, id, is_limited=is_limited)) is None:
+        return found
+    clauses = f"no worker can take it, because {blocker}", "wait for that session's transaction, or end the session"
+    facts = {**found.facts, "holds": "row" if blocker.has_row else "limit_lock", "session": blocker.session}
+    return Explanation(id, record.state, Reason.HELD_BY_SESSION, "; ".join(clauses), facts, clauses)
+
+
+def _explain(
+    conn: Connection, db: Database, record: JobRecord, versions: KnownVersions, unknown_ms: int
+) -> Explanation:
     payload_schemas.load(conn, db, [record.fingerprint])
-    if record.error_summary and not error_text:
-        record = replace(record, error_summary=HIDDEN)
-    now = database_now(conn, db)
+    id, now = record.id, database_now(conn, db)
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:
         answer = _Answer(Reason.CANCEL_ASKED, [_cancel_clause(asked), "a worker cancels it within 5 s"], _cancel(asked))

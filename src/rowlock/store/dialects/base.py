@@ -220,6 +220,10 @@ class Dialect(ABC):
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough
         """Take the exclusive limit lock, until the open transaction ends."""
 
+    def lock_holder(self, conn: Connection, db: DialectContext, job_id: int | None) -> int | None:
+        """Return the id of the session that has locked this job's row, or for None the limit lock, if it is known."""
+        return None
+
     @abstractmethod
     def fenced_update(
         self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False

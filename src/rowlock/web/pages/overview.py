@@ -100,6 +100,7 @@ def _address(page: PageContext, problem: Problem) -> str:
             return page.url("/jobs", state="due", queue=problem.queue)
         case (
             ProblemKind.UNKNOWN_JOB
+            | ProblemKind.HELD_BY_SESSION
             | ProblemKind.OVERRUN
             | ProblemKind.HELD_LOCK
             | ProblemKind.POSTPONED_JOB
