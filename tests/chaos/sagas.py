@@ -243,7 +243,11 @@ class Operator:
 
     def log_status(self) -> None:
         """Log what `status` says about outstanding compensations."""
-        found = [each for each in self._p.app.status().problems if each.kind == "outstanding_compensation"]
+        for _ in range(10):  # a fault may have broken a pooled connection
+            problems = self._p.app.status().problems
+            if all(each.kind != "unreadable" for each in problems):
+                break
+        found = [each for each in problems if each.kind == "outstanding_compensation"]
         self._p.log.write("saga_status", count=sum(each.count for each in found))
 
     def _flag(self, item: str, name: str) -> Path:

@@ -211,7 +211,7 @@ class Evidence:
         self.note("trip", 104, "undoing c", "undone c", "undoing a", "undone a")
         self.note("trip/0", 106, "step b", token="frozen")
         claim = {"job_id": self.rows["trip/0"]["id"], "attempt": 1, "token": "frozen", "worker": "host:9-abc"}
-        self.insert("rowlock_attempt", **claim, outcome="lost", started_at=99, ended_at=102)
+        self.insert("rowlock_attempt", **claim, outcome="lost", error_class=None, started_at=99, ended_at=102)
         self.saga("renamed", "dead", "renamed a", "signal")
         self.note("renamed", 10, "attempt", "added a", "step a", "waits", code="0")
         self.note("renamed", 12, "attempt", code="1")

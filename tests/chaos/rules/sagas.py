@@ -97,7 +97,7 @@ def saga_reasons(h: History) -> Cases:
         if saga.events["undoing"]:
             asked = min(each.first(kind) for each in family for kind in ("cancel", "gave_up"))
             crashed = any(
-                row.outcome in {"lost", "timed_out", "interrupted"} and row.attempt >= each.job.max_attempts
+                row.attempt >= each.job.max_attempts and not str(row.error_class).endswith(("PlannedBug", "StepError"))
                 for each in family
                 for row in h.step_attempts[each.job.id]
             )
