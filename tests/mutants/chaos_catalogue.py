@@ -407,7 +407,9 @@ BUGS += [
     ),
     bug(
         "saga: a cancel of a running saga ends it",
-        Change(f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up]", "if s.id not in asked and s.gives_up]"),
+        Change(
+            f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up]", "if s.gives_up and s.state is State.DEAD]"
+        ),
     ),
     bug(
         "saga: compensations don't wait for the children",
