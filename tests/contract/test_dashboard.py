@@ -527,7 +527,7 @@ def test_selected_jobs_change_and_skipped_ones_give_a_reason(shop: App, ada: Vis
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
     assert "1 job replayed." in ada.told(ada.post("/change", **fields))
     said = ada.told(ada.post("/change", action="replay", id=taken))
-    assert "0 jobs replayed. 1 job couldn't be replayed, because another job has the same key." in said
+    assert "0 jobs replayed. 1 job couldn't be changed, because another job has the same key." in said
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
 
 

@@ -44,7 +44,7 @@ class AttemptLog:
         """Log the finished attempt, or only count it if the log's rate limit is reached."""
         if event.outcome == "interrupted" and event.seconds is None:  # the handler never started
             return
-        end = "wait" if event.waits_for else event.outcome or ""
+        end = "wait" if event.waits_for and event.outcome == "snooze" else event.outcome or ""
         if (now := monotonic()) >= self._until:
             self.sum_up()
             self._until, self._lines = now + 1, 0
@@ -56,7 +56,9 @@ class AttemptLog:
             return
         after = "after running for" if event.outcome in ("retry", "snooze") else "after"  # it isn't their delay
         took = "" if event.seconds is None else f" {after} {event.seconds:.3f} s"
-        state = f"waiting for {event.waits_for}" if event.waits_for else event.state
+        state = (
+            f"waiting for {event.waits_for}" if end == "wait" else "compensating" if event.waits_for else event.state
+        )
         now_is = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
         ended = f"attempt {event.attempt} {_ENDS.get(end, end)}"
         log.info(

@@ -81,6 +81,8 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
                 _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
                 _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
                 return
+            if id is None and not force and (restart or verb in {"purge", "cancel"}):
+                _note_protected(scope, partial(run, dry_run=True))
             if id is None and not yes and not dry_run:
                 results = _after_asking(scope, run, limit, verb, done)
             else:
@@ -242,6 +244,18 @@ def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]]) -> None:
 
     if notice := cancel_notice({scope.databases[name]: own for name, own in ids.items()}):
         output.note(notice)
+
+
+def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
+    from rowlock.features.steps.outstanding import protected
+
+    def skipped(name: str) -> int:
+        ids = scope.databases[name].run(protected)
+        forced, plain = (dry_run(ids=ids, database=name, force=force) for force in (True, False))
+        return forced.count + forced.conflicts - plain.count - plain.conflicts
+
+    if (count := sum(scope.each(skipped).values())) > 0:
+        output.note(f"Skipping {counted(count, 'job')}, to keep outstanding compensations. --force drops those.")
 
 
 def _confirm(scope: Scope, verb: str, done: str, counts: Mapping[str, int]) -> None:

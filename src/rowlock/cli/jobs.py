@@ -271,7 +271,8 @@ def _headline(why: Explanation) -> str:
     """Return a sentence that names the job's state once: "job 2 succeeded at …", or "job 3 is pending: it is due"."""
     if why.sentence.startswith((f"it {why.state}", f"it was {why.state}", "it ended")):
         return f"job {why.id}{why.sentence.removeprefix('it')}"
-    return f"job {why.id} is {'waiting' if why.reason == 'in_step' else why.state}: {why.sentence}"
+    waiting = "compensating" if why.facts.get("compensation") == "running" else "waiting"
+    return f"job {why.id} is {waiting if why.reason == 'in_step' else why.state}: {why.sentence}"
 
 
 def _print_steps(found: JobSteps) -> None:
@@ -291,7 +292,9 @@ def _print_steps(found: JobSteps) -> None:
 
 def _step(step: StepInfo) -> tuple[str, ...]:
     detail = step.value or ""
-    if step.batch is not None:
+    if step.job_id is not None:
+        detail = f"job {step.job_id}: {', '.join(step.children)}"
+    elif step.batch is not None:
         detail = f"batch {step.batch}: {', '.join(f'{count} {state}' for state, count in step.children.items())}"
     elif step.status == "waiting" and step.until is not None:
         detail = f"{'' if step.signal is None else f'for {step.signal!r} '}until {instant(step.until)}"
@@ -322,9 +325,10 @@ def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
     from rowlock.store.admin.records import phase_of, state_of
 
     frame, is_waiting = innermost_frame(record.error_location), phase_of(record, now) == "waiting"
+    state = f"waiting for {shortened(record.waits_for or '')}" if is_waiting else str(state_of(record))
     return (
         str(record.id),
-        f"waiting for {shortened(record.waits_for or '')}" if is_waiting else str(state_of(record)),
+        "compensating" if record.is_compensating else state,
         record.job,
         record.queue,
         f"{record.attempt}/{record.max_attempts}",

@@ -307,6 +307,9 @@ class TestApp:
     def steps(self, id: int, *, database: str | None = None) -> dict[str, StepInfo]:
         """Return a job's saved steps by name, oldest first, with their values as JSON.
 
+        If a name is shared, a step or a wait keeps it, or else the compensation. The others have keys such as
+        "compensation:refund", "drop:refund" and "patch:refund".
+
         Args:
             id: The job's id, as in `Enqueued`.
             database: The name of a configured database. Optional if there is only one, or one named "default".
@@ -314,7 +317,10 @@ class TestApp:
         Raises:
             NotFound: There is no such job.
         """
-        return {step.name: step for step in self._one(database).run(of_job, id, values=True).steps}
+        steps = self._one(database).run(of_job, id, values=True).steps
+        ranks = {"patch": 0, "drop": 1, "compensation": 2}
+        owners = {step.name: step for step in sorted(steps, key=lambda step: ranks.get(step.kind, 3))}
+        return {step.name if owners[step.name] is step else f"{step.kind}:{step.name}": step for step in steps}
 
     def assert_enqueued(
         self,

@@ -48,6 +48,7 @@ from rowlock.web.pages import (
     update,
     workers,
 )
+from rowlock.web.sagas import allowed
 from rowlock.worker.application import AppView
 from rowlock.worker.process.endpoint import exposition
 from rowlock.worker.process.endpoint.backlog import Backlog
@@ -94,7 +95,7 @@ def _templates() -> Environment:
     filters: dict[str, Any] = {each.__name__: each for each in (*named, words.subject, frames_of, innermost_frame)}
     environment.filters.update(filters)
     environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
-    helpers: Any = {"new_form_id": secrets.token_urlsafe, "FILTERS": FILTERS}
+    helpers: Any = {"new_form_id": secrets.token_urlsafe, "FILTERS": FILTERS, "allowed": allowed}
     environment.globals.update(helpers)
     parts: Any = environment.get_template("parts.html").module
     environment.globals.update(parts=parts)

@@ -12,7 +12,7 @@ from rowlock.model.enqueue_options import TASK_HEADER
 from rowlock.model.error_text import innermost_frame
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
-from rowlock.model.validation import counted, shortened
+from rowlock.model.validation import counted, shortened, with_stop
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
 
@@ -45,6 +45,7 @@ ACTIONS = {
     "replay_runnable": "Replay runnable",
     "purge": "Purge",
     "cancel": "Cancel",
+    "compensate": "Compensate",
     "run_now": "Run now",
     "rerun": "Rerun",
 }
@@ -95,13 +96,15 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
     """Return a summary of a job's state, and the details."""
     if why.reason is Reason.DEAD:
         how = "It failed" if record.attempt == 1 else f"It failed {record.attempt} times"
-        if record.error_category not in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}:
-            how = f"It ended at attempt {record.attempt}"
+        if not record.attempt or record.error_category not in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}:
+            how = f"It ended at attempt {record.attempt}" if record.attempt else "It has ended"
         category = record.error_category or "failed"
         cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES.get(category, category)
         frame = innermost_frame(record.error_location)
         last = f"The last time: {cause}{f' in {frame}' if frame else ''}"
-        return f"{how}, and won't run again by itself.", ": ".join(filter(None, (last, record.error_summary)))
+        last = ": ".join(filter(None, (last, record.error_summary)))
+        notes = "".join(f" {each[:1].upper()}{each[1:]}." for each in why.clauses[1:])
+        return f"{how}, and won't run again by itself.", with_stop(last) + notes if notes else last
     worker = "worker " if why.state is State.RUNNING else ""
     summary, *details = why.clauses
     sentence, more = worker + summary, "; ".join(details)

@@ -76,7 +76,8 @@ def advance(conn: Connection, db: Database, id: int, replay: Replay) -> Advanced
         if (job := _lock(conn, db, id)) is None:
             return None
         waits = (_s.job_id == id, _s.kind.in_(sorted(WAITS)), _s.status == StepStatus.WAITING.value)
-        conn.execute(schema.step.update().where(*waits).values(status=StepStatus.CANCELLED.value))
+        cancelled = {"status": StepStatus.CANCELLED.value, "saved_at": db.clock.host_now()}
+        conn.execute(schema.step.update().where(*waits).values(cancelled))
         owed = select(schema.step).where(_s.job_id == id, _IS_COMPENSATION, _s.status.in_(sorted(OWED)))
         while row := conn.execute(owed.order_by(_s.number.desc()).limit(1)).first():
             if not (readable := ROW_FORMAT.read(db, [row])):

@@ -57,6 +57,8 @@ class StepInfo:
     """The number of children in each state."""
     value: str | None
     """The result as JSON, or a failure's `message` and `error_class`. None unless `values=True`."""
+    job_id: int | None = None
+    """The job that runs a compensation, once that has begun."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +90,7 @@ _s, _member = schema.step.c, schema.batch_job.c
 _signal = schema.signal.alias("s").c
 
 _CHILDREN = text("""
-SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs
+SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
   FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
 
@@ -101,15 +103,15 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
         raise no_record(db, id)
     columns = [each for each in _s if values or each is not _s.value]
     rows = fetch(conn, select(*columns).where(_s.job_id == id, _s.kind != START).order_by(_s.number, _s.name))
-    counts: dict[int, dict[str, int]] = {}
+    children: dict[int, list[Any]] = {}
     if any(row.batch is not None for row in rows):
         for row in fetch(conn, _CHILDREN, {"id": id}):
-            counts.setdefault(row.batch, {})[row.job_state] = row.jobs
+            children.setdefault(row.batch, []).append(row)
     sent = select(_signal.id, _signal.name, _signal.sent_at, *([_signal.value] if values else []))
     unread = fetch(conn, sent.where(_signal.job_id == id, text(UNREAD)).order_by(_signal.id).limit(MAX_SIGNALS))
     parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
     return JobSteps(
-        tuple(_info(row, own, counts.get(row.batch, {}), values=values) for row in rows if row.kind != PUBLISHED),
+        tuple(_info(row, own, children.get(row.batch, []), values=values) for row in rows if row.kind != PUBLISHED),
         tuple(SignalInfo(row.id, row.name, row.sent_at, row.value if values else None) for row in unread),
         tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
         _unfinished(conn, id, State(own.state)),
@@ -127,7 +129,7 @@ def _unfinished(conn: Connection, id: int, state: State) -> dict[str, datetime]:
     return {row.name: row.started_at for row in rows}
 
 
-def _info(row: Any, job: Any, children: Mapping[str, int], *, values: bool) -> StepInfo:
+def _info(row: Any, job: Any, children: list[Any], *, values: bool) -> StepInfo:
     has_result = row.kind in {*CALLS, StepKind.SIGNAL, StepKind.PATCH}
     has_value = values and has_result and row.status in {StepStatus.DONE, StepStatus.FAILED}
     status = row.status
@@ -147,8 +149,9 @@ def _info(row: Any, job: Any, children: Mapping[str, int], *, values: bool) -> S
         until=None if row.kind == StepKind.CHILDREN else row.until,
         signal=row.signal_name or None,
         batch=row.batch,
-        children=children,
+        children={each.job_state: each.jobs for each in children},
         value=row.value if has_value else None,
+        job_id=children[0].job_id if children and row.kind == StepKind.COMPENSATION else None,
     )
 
 

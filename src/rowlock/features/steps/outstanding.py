@@ -30,6 +30,16 @@ from rowlock.store.types import JobVersion, one_of, uncached
 
 _s, _member = schema.step.c, schema.batch_job.c
 _IS_OWED = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OWED))} AND j.{endings.MAY_NOT_END}"
+COMPENSATION_JOBS = f"""
+SELECT m.job_id FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id JOIN rowlock_batch_job m ON m.batch = s.batch
+ WHERE {_IS_OWED} AND j.compensation = '{Compensation.RUNNING}'"""
+"""The query for the jobs that run an outstanding compensation."""
+
+
+def protected(conn: Connection, db: SqlContext) -> list[int]:
+    """Return the jobs that some change skips, unless it is forced."""
+    owing = f"{endings.MAY_NOT_END} AND (state IN ('dead', 'blocked') OR {endings.IS_DEFERRED})"
+    return list(conn.scalars(text(f"SELECT id FROM rowlock_job WHERE {owing} UNION {COMPENSATION_JOBS}")))
 
 
 def _run_by(conn: Connection, db: SqlContext, ids: Sequence[int]) -> Sequence[Any]:

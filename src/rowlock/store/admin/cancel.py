@@ -133,6 +133,9 @@ def _batch(
     if planned and not force:
         refused = yield from _needed(db, sorted(planned))
         planned = {id: state for id, state in planned.items() if id not in refused}
+    if dry_run and (ended := [rows[id] for id in planned if rows[id].state in DEAD_LETTERS and not force]):
+        taken: Mapping[int, int] = yield Step(lambda conn: _reopen(conn, db, ended, dry_run=True))
+        return CancelResult({id: state for id, state in planned.items() if id not in taken}, entry, taken)
     if dry_run or not planned:
         return CancelResult(planned, entry, rows)
     states = {id: rows[id].state for id in planned}
@@ -208,9 +211,9 @@ def _end(conn: Connection, db: Database, ids: Sequence[int]) -> None:
         conn.execute(uncached(db.dialect.update_jobs(change, sorted(ids))), db.now_params())
 
 
-def _reopen(conn: Connection, db: Database, rows: Sequence[Any]) -> Mapping[int, int]:
+def _reopen(conn: Connection, db: Database, rows: Sequence[Any], *, dry_run: bool = False) -> Mapping[int, int]:
     """Make locked dead or blocked jobs pending with a deferred end. Return those whose key another job has."""
     if not rows:
         return {}
-    requeue = Requeue(db, endings.deferral(db, ErrorCategory.CANCELLED), {}, dry_run=False)
+    requeue = Requeue(db, endings.deferral(db, ErrorCategory.CANCELLED), {}, dry_run=dry_run)
     return requeue.run(conn, [ChosenJob(row.id, (row.job,), row.key) for row in rows]).conflicts

@@ -81,6 +81,11 @@ class JobRecord:
     batch: int | None = None
     """The id of the job's batch, for `app.batches.get`. Only `jobs.get` loads it."""
 
+    @property
+    def is_compensating(self) -> bool:
+        """Whether the job is pending only until its compensations have run."""
+        return self.state is State.PENDING and self.compensation == Compensation.RUNNING
+
 
 @dataclass(frozen=True, slots=True)
 class Page:
@@ -188,9 +193,10 @@ def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, i
     return Page(_records(conn, rows), found[limit - 1] if len(found) > limit else None)
 
 
-def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int) -> list[int]:
-    """Return the ids of the oldest `limit` jobs of this state that match."""
-    return oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=limit)
+def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int, also: str) -> list[int]:
+    """Return the ids of the oldest `limit` jobs of this state that match the filter, and the SQL condition `also`."""
+    wanted = [*conditions(conn, db, replace(filter, state=None)), literal_column(also)]
+    return oldest(conn, db, state, wanted, after=0, limit=limit)
 
 
 def payload_prefixes(conn: Connection, db: SqlContext, ids: Sequence[int]) -> dict[int, bytes]:

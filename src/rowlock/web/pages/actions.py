@@ -18,11 +18,12 @@ from rowlock.model.job_filter import JobFilter
 from rowlock.model.settlement import Phase, State
 from rowlock.model.validation import with_stop
 from rowlock.store.admin.bulk import BulkResult
-from rowlock.store.admin.records import matching
+from rowlock.store.admin.records import JobRecord, matching
 from rowlock.web.id_list import MAX_IDS, pack, size, split, unpack
 from rowlock.web.page import PageContext
 from rowlock.web.pages.confirmation import left_out
 from rowlock.web.pages.parameters import job_filter, whole_number
+from rowlock.web.sagas import CONDITIONS, allowed
 from rowlock.web.words import job_count
 
 MAX_CHANGED = 10_000
@@ -34,8 +35,8 @@ _OFFERED = {
     State.SUCCEEDED: ("rerun",),
     State.CANCELLED: ("replay",),
     State.RUNNING: ("cancel",),
-    State.DEAD: ("replay", "purge"),
-    State.BLOCKED: ("replay_runnable", "replay", "purge"),
+    State.DEAD: ("replay", "compensate", "purge"),
+    State.BLOCKED: ("replay_runnable", "replay", "compensate", "purge"),
 }
 """The actions for jobs in each state, the most common first."""
 DONE = {
@@ -45,12 +46,14 @@ DONE = {
     "run_now": "made due",
     "rerun": "enqueued again",
     "cancel": "cancelled, or asked to stop",
+    "compensate": "will compensate",
 }
 
 
-def actions_for(state: State | None, *, is_due: bool) -> list[str]:
-    """Return the actions to offer for jobs in this state."""
-    return [] if state is None else [each for each in _OFFERED[state] if not (is_due and each == "run_now")]
+def actions_for(state: State | None, *records: JobRecord, is_due: bool) -> list[str]:
+    """Return the actions to offer for these jobs, which are in this state."""
+    offered = () if state is None else _OFFERED[state]
+    return allowed([each for each in offered if not (is_due and each == "run_now")], *records)
 
 
 def _action(page: PageContext) -> str:
@@ -101,7 +104,7 @@ def _changeable(
     # For these two actions, the state alone doesn't say whether a job can be changed.
     is_selective = action == "replay_runnable" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
     if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
-        ids = page.scope.databases[database].run(matching, wanted, wanted.state, limit)
+        ids = page.scope.databases[database].run(matching, wanted, wanted.state, limit, CONDITIONS.get(action, "1 = 1"))
         if not ids or len(ids) > MAX_DRY_RUN:
             return ids, 0
     dry: BulkResult = _method(page, action)(ids=ids, dry_run=True, limit=limit, database=database, **filter)
@@ -168,13 +171,14 @@ def change(page: PageContext) -> Response:
 
 def _method(page: PageContext, action: str) -> Callable[..., Any]:
     jobs = page.views.jobs
+    action = "cancel" if action == "compensate" else action
     return partial(jobs.replay, runnable=True) if action == "replay_runnable" else getattr(jobs, action)
 
 
 def _describe(action: str, done: BulkResult) -> str:
     message = [f"{job_count(done.count)} {DONE[action]}."]
     if done.conflicts:
-        message.append(f"{job_count(done.conflicts)} couldn't be replayed, because another job has the same key.")
+        message.append(f"{job_count(done.conflicts)} couldn't be changed, because another job has the same key.")
     if done.unknown:
         message.append(f"{job_count(done.unknown)} will wait for a program that knows the job's name and signature.")
     return " ".join(message)

@@ -26,10 +26,12 @@ from rowlock.store.admin.explain import Reason
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
+from rowlock.store.feature import needed
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import whole_number
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
+from rowlock.web.sagas import allowed
 from rowlock.web.words import explained, headers, readable, task_id
 
 
@@ -93,10 +95,15 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
     phase = phase_of(record, now)
     # Replaying a job that this program can't run would only block it again.
     cannot_run = why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
-    actions = [] if phase is Ending.RETRIED else actions_for(record.state, is_due=phase is Phase.DUE)
+    actions = [] if phase is Ending.RETRIED else actions_for(record.state, record, is_due=phase is Phase.DUE)
+    if cannot_run:
+        actions = allowed(["compensate", "purge", "replay"], record)
+    if saved.parents and page.db.run(needed, [id]):
+        actions = [each for each in actions if each not in {"cancel", "compensate", "purge"}]
     if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
         actions = [each for each in actions if each != "run_now"]  # the job would only wait again
     can_signal = page.access.act and record.state is not State.SUCCEEDED and bool(saved.steps or saved.unfinished)
+    can_signal = can_signal and bool(allowed(["signal"], record))
     return page.render(
         "job.html",
         400 if refusal else 200,
@@ -108,7 +115,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
-        timeline=saved.steps[-SHOWN_STEPS:],
+        timeline=sorted(saved.steps, key=lambda step: step.started_at)[-SHOWN_STEPS:],
         signals={each.name: signal_type(each) for each in declared_signals} if can_signal or refusal else {},
         awaited=why.facts.get("signal"),
         run_number=run_number(headers_of(found.headers)),
@@ -117,7 +124,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         headers=headers(record),
         task_id=task_id(found),
         batches=page.db.run(batch_store.of_record, id),
-        actions=["purge", "replay"] if cannot_run else actions,
+        actions=actions,
         cannot_run=cannot_run,
         has_successor="successor" in why.facts,
     )

@@ -86,6 +86,7 @@ def jobs(page: PageContext) -> Response:
     # Also look the search term up as a job id, because the scan may stop before it reaches that job.
     id = id_of(filter.get("search") or "")
     with_id = {} if id is None else scope.read(records.listed, [id])
+    actions = actions_for(wanted.state, *(each for _, each in found.items), is_due=wanted.phase is Phase.DUE)
     return page.render(
         "jobs.html",
         rows=job_rows(page, found.items),
@@ -95,7 +96,7 @@ def jobs(page: PageContext) -> Response:
         counts=_tab_counts(page, wanted, pages, cursor, timeout_s / 2),
         filter={name: value for name, value in filter.items() if name != "search_payloads"},
         live=live,
-        actions=[] if wanted.phase is Ending.RETRIED else actions_for(wanted.state, is_due=wanted.phase is Phase.DUE),
+        actions=[] if wanted.phase is Ending.RETRIED else actions,
         names=sorted({job.name for job in page.views.app.declared_jobs.values()}),
     )
 

@@ -288,6 +288,7 @@ class Slots:
             hook(attempt.record)
         if self.resources.emits_settled:
             waits_for = settlement.waits_for if outcome == "snooze" else None
+            waits_for = "its compensations" if result is SettleResult.DEFERRED else waits_for
             self._emit("settled", attempt, outcome, state=state, waits_for=waits_for)
         if state is State.BLOCKED:
             attempt.series.count_blocked(str(settlement.category))

@@ -89,7 +89,7 @@ class Event:
     attempt_id: str | None = None
     """The `ctx.attempt_id` of the attempt that the event is about."""
     waits_for: str | None = None
-    """For `settled`, what a step of the job now waits for, such as "signal 'approval'". The outcome is then snooze."""
+    """For `settled`, what the job now waits for: "its compensations", or, say, "signal 'approval'" after a snooze."""
 
 
 class Events:

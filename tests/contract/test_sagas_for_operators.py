@@ -1,0 +1,186 @@
+"""The dashboard and the commands show how far a saga is, and offer only what works (U18)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rowlock import Context, Dead
+from rowlock.cli.attempt_log import AttemptLog
+from support.cli import commands
+from support.shop import Shop, only_logic, open_shop
+from support.visitor import Visitor, by_name
+
+shop = pytest.fixture(open_shop)
+OFFERED = {
+    "asleep": {"run_now", "cancel", "update", "signal"},
+    "halted": {"replay", "compensate", "signal"},
+    "blocked": {"replay", "compensate", "signal"},
+    "compensating": set[str](),
+    "late refund": {"run_now", "update"},
+    "stuck": {"replay"},
+    "dead refund": {"replay"},
+    "undone": {"purge"},
+    "cancelled": set[str](),
+    "plain": {"replay", "purge"},
+}
+
+
+@pytest.fixture
+def ids(shop: Shop, caplog: pytest.LogCaptureFixture) -> dict[str, int]:
+    """A job in each of the situations in `OFFERED`."""
+    shop.t.app.on("settled")(AttemptLog())
+    caplog.set_level("INFO", "rowlock")
+
+    @shop.job(max_attempts=1)
+    def undo(how: str) -> None:
+        if how == "stuck":
+            raise OSError
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context, how: str) -> None:
+        ctx.add_compensation("refund", undo.using(delay="1d" if how == "compensating" else 0).prepare(how))
+        ctx.step("charge", str)
+        if how in {"halted", "blocked"}:
+            raise OSError
+        if how in {"asleep", "cancelled"}:
+            ctx.sleep("rest", "1d")
+        raise Dead("sold out")
+
+    ids = {how: order.using(key=how).enqueue(how).id for how in OFFERED if "refund" not in how and how != "plain"}
+    ids["plain"] = undo.enqueue("stuck").id
+    shop.t.drain()
+    shop.t.jobs.cancel(ids["cancelled"])
+    shop.t.drain()
+    shop.execute(
+        f"UPDATE rowlock_job SET state = 'blocked', error_category = 'corrupt_payload' WHERE id = {ids['blocked']}"
+    )
+    refunds = {"late refund": "compensating", "dead refund": "stuck"}
+    return ids | {name: shop.t.steps(ids[saga])["refund"].job_id for name, saga in refunds.items()}
+
+
+@pytest.fixture
+def ada(shop: Shop) -> Visitor:
+    return Visitor(shop.t.app.dashboard(authorize=by_name))
+
+
+@pytest.fixture
+def cli(
+    shop: Shop, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Any]:
+    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: shop.t.app)
+    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: shop.t.app)
+    with commands(capsys, tmp_path) as run:
+        yield run
+
+
+def offered(ada: Visitor, path: str) -> set[str]:
+    found = re.findall(r'action(?:=|" value=")(\w+)|/(update)"|<form id="(signal)', ada.get(path).text)
+    return set(map("".join, found))
+
+
+@only_logic
+def test_a_saga_is_shown_as_compensating(
+    ids: dict[str, int], ada: Visitor, cli: Any, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: U18
+    id = ids["compensating"]
+    logged = [each.getMessage() for each in caplog.get_records("setup")]
+    assert [each for each in logged if f"job {id} " in each and each.endswith("the job is compensating")]
+    assert re.search(rf"^{id} +compensating", cli("jobs", "list").out, re.MULTILINE)
+    assert f"job {id} is compensating" in cli("jobs", "show", str(id)).out
+    assert f"job {ids['asleep']} is waiting" in cli("jobs", "show", str(ids["asleep"])).out
+    assert f"job {ids['dead refund']}: dead" in cli("jobs", "show", str(ids["stuck"])).out
+    for path in ("/jobs", "/jobs?state=waiting", f"/jobs/{id}"):
+        assert ada.get(path).text.count('class="tag compensating"') == 1
+
+    for saga, refund in (("compensating", "late refund"), ("stuck", "dead refund")):
+        page = ada.get(f"/jobs/{ids[saga]}").text
+        assert (page.count("<rect x="), f'href="/jobs/{ids[refund]}"' in page) == (2, True)
+    assert "refund failed" in ada.text(f"/jobs/{ids['stuck']}")
+    assert ada.get(f"/jobs/{ids['halted']}").text.count("<rect x=") == 1
+    for words in ("refund outstanding", "1 outstanding compensation"):
+        assert words in ada.text(f"/jobs/{ids['halted']}")
+
+
+@only_logic
+def test_a_page_offers_what_works(shop: Shop, ids: dict[str, int], ada: Visitor) -> None:  # contract: U18
+    assert {name: offered(ada, f"/jobs/{id}") for name, id in ids.items()} == OFFERED
+    for name, id in ids.items():
+        state, works = shop.t.jobs.get(id).state, {each.replace("compensate", "cancel") for each in OFFERED[name]}
+        for action in ("replay", "purge", "cancel", "run_now"):
+            by_state = {"state": state} if action == "cancel" and state != "cancelled" else {}
+            result = getattr(shop.t.jobs, action)(ids=[id], dry_run=True, **by_state)
+            assert result.count == (action in works), (name, action)
+    assert offered(ada, "/jobs?state=dead") == {"replay", "compensate", "purge"}
+    assert offered(ada, "/jobs?state=dead&job=undo") == {"replay", "purge"}
+    assert offered(ada, "/jobs?state=cancelled") == set()
+    assert "compensate" in offered(ada, "/failures")
+
+
+@pytest.mark.parametrize("max_dry_run", [0, 1_000])
+def test_a_preview_counts_only_what_will_change(
+    shop: Shop, ids: dict[str, int], ada: Visitor, monkeypatch: pytest.MonkeyPatch, max_dry_run: int
+) -> None:  # contract: U18
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN", max_dry_run)
+    for action, state, heading in [
+        ("replay", "dead", "Replay 4 jobs?"),
+        ("replay", "cancelled", "Nothing to change"),
+        ("purge", "dead", "Purge 2 jobs?"),
+        ("cancel", "pending", "Cancel 1 job?"),
+        ("run_now", "waiting", "Run 1 job now?"),
+        ("compensate", "blocked", "Compensate 1 job?"),
+        ("compensate", "dead", "Compensate 1 job?"),
+    ]:
+        page = ada.get(f"/change?action={action}&state={state}").text
+        assert heading in page, (action, state)
+
+    [previewed] = re.findall(r'name="previewed" value="([^"]*)"', page)
+    assert "1 job will compensate" in ada.told(ada.post("/change", action=action, state=state, previewed=previewed))
+    shop.t.drain()
+    job = shop.t.jobs.get(ids["halted"])
+    assert (job.state, job.compensation) == ("cancelled", "done")
+
+    shop.t.app.declared_jobs["order"].using(key="blocked").enqueue("asleep")
+    monkeypatch.undo()
+    assert "Left out: 1 job whose key" in ada.text("/change?action=compensate&state=blocked")
+
+
+@pytest.mark.usefixtures("ids")
+def test_a_bulk_command_says_how_many_jobs_it_skips(cli: Any) -> None:  # contract: U18
+    for command, skipped in [
+        ("cancel --state pending --dry-run", ["2"]),
+        ("replay --restart --state dead --dry-run", ["2"]),
+        ("replay --state dead --dry-run", []),
+        ("purge --state dead --key undone --dry-run", []),
+        ("purge --state dead --yes", ["3"]),
+        ("purge --state dead --yes --force", []),
+    ]:
+        assert re.findall(r"Skipping (\d+)", cli("jobs", *command.split()).err) == skipped, command
+
+
+@only_logic
+def test_steps_with_one_name_dont_hide_each_other(shop: Shop, ada: Visitor) -> None:  # contract: U18
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.step("charge", str)
+        for name in ("charge", "refund"):
+            ctx.add_compensation(name, shop.day.prepare(1))
+            ctx.drop_compensation(name)
+        ctx.patched("refund")
+
+    id = order.enqueue().id
+    shop.t.drain()
+    assert {name: step.kind for name, step in shop.t.steps(id).items()} == {
+        "charge": "step",
+        "compensation:charge": "compensation",
+        "drop:charge": "drop",
+        "refund": "compensation",
+        "drop:refund": "drop",
+        "patch:refund": "patch",
+    }
+    assert "refund dropped" in ada.text(f"/jobs/{id}")
+    assert ada.get(f"/jobs/{id}").text.count("<rect x=") == 1
