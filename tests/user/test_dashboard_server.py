@@ -163,6 +163,15 @@ def test_the_demo_has_traffic_and_failures_until_ctrl_c(tmp_path: Path) -> None:
             states = {("succeeded",), ("running",), ("pending",), ("dead",), ("blocked",)}
             wait_until(lambda: set(db.execute("SELECT state FROM rowlock_job")) == states, 60)
             wait_until(lambda: db.execute("SELECT 1 FROM rowlock_job WHERE key = 'invoice:4761'").fetchall())
+            sagas = "SELECT state, compensation FROM rowlock_job WHERE job = 'shop.fulfil' ORDER BY id"
+            wait_until(lambda: db.execute(sagas).fetchall() == [("pending", "outstanding"), ("dead", "done")], 60)
+            with httpx2.Client(follow_redirects=True, timeout=BOUND, trust_env=False) as visitor:
+                [[id]] = db.execute("SELECT min(id) FROM rowlock_job WHERE job = 'shop.fulfil'")
+                page = visitor.get(url).url.join(f"/jobs/{id}")
+                visitor.post(
+                    page, data={"token": visitor.cookies["rowlock_token"], "signal": "approval", "value": "true"}
+                )
+            wait_until(lambda: db.execute(sagas).fetchall()[0] == ("succeeded", None), 60)
         overview = httpx2.get(url, follow_redirects=True, timeout=BOUND, trust_env=False).text
         assert "mial" in overview
         assert "demo/shop.py:" in overview  # where an error was raised

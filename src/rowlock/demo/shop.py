@@ -7,7 +7,7 @@ import time
 from contextlib import closing
 from random import SystemRandom
 
-from rowlock import App, Backoff, BatchEnded, Context, JobGroup, SafeError
+from rowlock import App, Backoff, BatchEnded, Context, Dead, JobGroup, SafeError, Signal
 
 FIRST_ORDER = 4700
 CUSTOMERS = ("ada", "bo", "chen", "dara", "emil", "farah", "gus")
@@ -19,9 +19,12 @@ INCIDENTS = (
     "A deploy changed the signature of shop.refund, and older jobs are blocked.",
     "A shop.sync_stock job hangs with its lock. Cancel it, and the others run.",
     "A customer asks about order 4750. Search for it.",
+    "A large order waits for your approval. Open it under Jobs, Waiting, and send true or false.",
+    "Another one has failed, and has undone its steps. Open shop.fulfil under Failures.",
 )
 
 jobs = JobGroup()
+approval = Signal[bool]("approval")
 _random = SystemRandom()
 _started = time.monotonic()
 
@@ -66,6 +69,26 @@ def refund(order: int, cents: int) -> None:
     """Refund an order. The previous release had no `cents`."""
 
 
+@jobs.job(name="shop.release_stock", queue="stock", max_attempts=3, timeout=30)
+async def release_stock(order: int) -> None:
+    """Put an order's goods back."""
+    await _work(0.5)
+
+
+@jobs.job(name="shop.fulfil", max_attempts=3, timeout=30)
+async def fulfil(ctx: Context, order: int, cents: int, country: str) -> None:
+    """Reserve, charge and ship a large order. It is undone if that fails, or if it isn't approved."""
+    await ctx.aadd_compensation("release", release_stock.prepare(order))
+    await ctx.astep("reserve", _work, 0.5)
+    await ctx.aadd_compensation("refund", refund.prepare(order, cents))
+    await ctx.astep("charge", _work, 0.5)
+    if country not in VAT:
+        raise Dead(f"no carrier delivers to {country}")
+    if not await ctx.await_signal("approval", approval, timeout="3d"):
+        raise Dead("the order wasn't approved")
+    await ctx.astep("ship", _work, 0.5)
+
+
 @jobs.job(name="shop.resize_photo", queue="media", max_attempts=3, timeout=60)
 async def resize_photo(ctx: Context, photo: int) -> None:
     """Resize a photo, and report the progress."""
@@ -95,8 +118,10 @@ def create_app(url: str) -> App:
 
 
 def seed_incidents(url: str) -> None:
-    """Enqueue a job that hangs, and the jobs that the shop's previous release left behind."""
+    """Enqueue a job that hangs, two workflows, and the jobs that the shop's previous release left behind."""
     sync_stock.enqueue("hamburg", full=True)
+    fulfil.enqueue(FIRST_ORDER - 5, 250_000, "DE")
+    fulfil.enqueue(FIRST_ORDER - 6, 180_000, "CH")
     with closing(App(url, settings={})) as previous:
 
         @previous.job(name="shop.refund", queue="billing", max_attempts=3, timeout=30)
