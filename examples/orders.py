@@ -7,14 +7,13 @@ from dataclasses import dataclass
 
 import sqlalchemy as sa
 
-from rowlock import App, Context, Signal
-from rowlock.errors import StepFailed
+from rowlock import App, Context, Dead, Signal
 
 URL = os.environ.get("DATABASE_URL", "sqlite:///orders.db")
 app = App(URL, max_attempts=5, timeout=60)
 
 metadata = sa.MetaData()
-ledger = sa.Table("order_ledger", metadata, sa.Column("receipt", sa.String(40)), sa.Column("cents", sa.Integer))
+ledger = sa.Table("order_ledger", metadata, sa.Column("payment", sa.String(40)), sa.Column("cents", sa.Integer))
 
 
 @dataclass(frozen=True)
@@ -32,8 +31,18 @@ def pay(cents: int, idempotency_key: str) -> str:
     return f"receipt {idempotency_key}"
 
 
-def book(ctx: Context, receipt: str, cents: int) -> None:
-    ctx.connection.execute(ledger.insert().values(receipt=receipt, cents=cents))
+def pay_back(idempotency_key: str) -> None:
+    """Stands for the provider's refund, which does nothing unless a payment has this key."""
+    print(f"refunded {idempotency_key}")
+
+
+def book(ctx: Context, payment: str, cents: int) -> None:
+    ctx.connection.execute(ledger.insert().values(payment=payment, cents=cents))
+
+
+def book_back(ctx: Context, payment: str) -> None:
+    if cents := ctx.connection.scalar(sa.select(ledger.c.cents).where(ledger.c.payment == payment)):
+        book(ctx, payment, -cents)
 
 
 @app.job(name="orders.label", keep_result="1h")
@@ -41,20 +50,25 @@ def label(order: int, parcel: int) -> str:
     return f"{order}-{parcel}"
 
 
+@app.job(name="orders.refund", max_attempts=20)
+def refund(ctx: Context, payment: str) -> None:
+    """Undo a payment, which may never have been made or booked."""
+    ctx.step("refund", pay_back, payment)
+    ctx.transaction("book", book_back, ctx, payment)
+
+
 @app.job(name="orders.fulfil", keep_result="30d")
 def fulfil(ctx: Context, order: int, cents: int, cool_off: str = "14d") -> str:
-    receipt = ctx.step("charge", pay, cents, f"{ctx.id}:charge")
-    ctx.transaction("book", book, ctx, receipt, cents)
-    try:
-        labels = ctx.children("labels", [label.prepare(order, parcel) for parcel in range(3)])
-        if ctx.wait_signal("approval", approval, timeout="3d").approved:
-            ctx.sleep("cool off", cool_off)
-            return f"shipped {', '.join(labels)}"
-    except StepFailed:  # a label has failed, or nobody has answered
-        pass
-    refund = ctx.step("refund", pay, -cents, f"{ctx.id}:refund")
-    ctx.transaction("book refund", book, ctx, refund, -cents)
-    return "refunded"
+    payment = f"{ctx.id}:{ctx.run_number}"
+    # This runs after a cancel, a failed label, a refusal, or three days without an answer.
+    ctx.add_compensation("refund", refund.prepare(payment))
+    ctx.step("charge", pay, cents, payment)
+    ctx.transaction("book", book, ctx, payment, cents)
+    labels = ctx.children("labels", [label.prepare(order, parcel) for parcel in range(3)])
+    if not ctx.wait_signal("approval", approval, timeout="3d").approved:
+        raise Dead("the order wasn't approved")
+    ctx.sleep("cool off", cool_off)
+    return f"shipped {', '.join(labels)}"
 
 
 if __name__ == "__main__":

@@ -40,7 +40,14 @@ def test_an_approved_order_is_booked_once_and_shipped_after_two_weeks(rowlock_te
     assert (fulfil.result(order), booked(rowlock_test)) == ("shipped 7-0, 7-1, 7-2", [500])
 
 
+@pytest.mark.rowlock(allow_failures=True)
 def test_without_an_answer_it_is_refunded_after_three_days(rowlock_test: TestApp, order: int) -> None:
     rowlock_test.advance(days=3)
     rowlock_test.drain()
-    assert (fulfil.result(order), booked(rowlock_test)) == ("refunded", [500, -500])
+    assert (rowlock_test.jobs.get(order).state, booked(rowlock_test)) == ("dead", [500, -500])
+
+
+def test_a_cancelled_order_is_refunded(rowlock_test: TestApp, order: int) -> None:
+    rowlock_test.jobs.cancel(order)
+    rowlock_test.drain()
+    assert (rowlock_test.jobs.get(order).state, booked(rowlock_test)) == ("cancelled", [500, -500])
