@@ -18,7 +18,7 @@ from math import sin
 from pathlib import Path
 from typing import Any
 
-from rowlock import Access, App, Backoff, BatchEnded, Context, SafeError
+from rowlock import Access, App, Backoff, BatchEnded, Context, Dead, SafeError
 from rowlock.store.history import MINUTE, QUARTER, add
 from support.browser import browser, served
 from support.counters import timed
@@ -75,7 +75,35 @@ def shop(url: str) -> App:
     @app.job(max_attempts=3, timeout=600, name="shop.close_day", schedule="30 2 * * *", queue="reports")
     def close_day() -> None: ...
 
+    @app.job(max_attempts=3, timeout=600, name="shop.refund")
+    async def refund(order: int) -> None:
+        await asyncio.sleep(0.7)
+
+    @app.job(max_attempts=3, timeout=600, name="shop.release_stock")
+    async def release_stock(order: int) -> None:
+        await asyncio.Event().wait()
+
+    async def ship() -> None:
+        await asyncio.sleep(0.5)
+        raise Dead("no carrier delivers to this address")
+
+    @app.job(max_attempts=3, timeout=600, name="shop.fulfil")
+    async def fulfil(ctx: Context, order: int) -> None:
+        await ctx.aadd_compensation("release", release_stock.prepare(order))
+        await ctx.astep("reserve", asyncio.sleep, 0.4)
+        await ctx.aadd_compensation("refund", refund.prepare(order))
+        await ctx.astep("charge", asyncio.sleep, 0.9)
+        await ctx.asleep("cool off", 1)
+        await ctx.astep("ship", ship)
+
     return app
+
+
+def compensating(app: App) -> int:
+    """Run a saga until its last compensation has begun, and return its id."""
+    id = app.declared_jobs["shop.fulfil"].using(key="order:7731").enqueue(7731).id
+    wait_until(lambda: app.jobs.list(job="shop.release_stock", state="running").items, 60)
+    return id
 
 
 def lively(app: App) -> None:
@@ -131,8 +159,9 @@ def pictures(chromium: Any) -> None:
             ("dashboard", ""),
             ("dashboard-job", f"jobs/{failed.id}"),
             ("dashboard-charts", "charts?job=shop.call_partner"),
+            ("dashboard-saga", None),  # it begins only now, so that its last bar is short
         ):
-            page.goto(f"{url}/{path}")
+            page.goto(f"{url}/{f'jobs/{compensating(app)}' if path is None else path}")
             for text in page.locator("pre").all():  # it doesn't matter where this tree is
                 text.evaluate("(pre, root) => pre.textContent = pre.textContent.replaceAll(root, '/srv')", str(ROOT))
             for link in page.locator("a[href*='worker=']").all():  # or what this host is called
@@ -150,6 +179,7 @@ def gallery(chromium: Any, folder: Path) -> None:
             records = [
                 found.items[0].id for state in ("dead", "running") if (found := app.jobs.list(state=state)).items
             ]
+            records += [compensating(app)] if busy else []
             for path in (*PAGES, *(f"jobs/{id}" for id in records)):
                 name = re.sub(r"\W+", "-", path) or "overview"
                 for scheme in ("light", "dark"):
