@@ -120,6 +120,7 @@ nav:
       - Types and exceptions: api-types.md
       - Test kit and integrations: api-extras.md
   - Is it for me?:
+      - Compared with others: comparison.md
       - Performance: performance.md
       - Chaos testing: chaos.md
       - Stability: stability.md

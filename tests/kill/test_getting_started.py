@@ -195,7 +195,7 @@ def test_the_readme_works_from_a_wheel_with_a_password_and_after_a_restart(
         person.types("def send_invoice(")
         person.starts("rowlock run shop:app")
         person.sees("ready:")
-        person.types("CREATE TABLE customer_order")
+        person.types("session.add(Order(id=7))")
         person.sees("invoice for order 7")
 
         server.restart()
