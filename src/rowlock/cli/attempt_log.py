@@ -56,9 +56,8 @@ class AttemptLog:
             return
         after = "after running for" if event.outcome in ("retry", "snooze") else "after"  # it isn't their delay
         took = "" if event.seconds is None else f" {after} {event.seconds:.3f} s"
-        state = (
-            f"waiting for {event.waits_for}" if end == "wait" else "compensating" if event.waits_for else event.state
-        )
+        waiting = f"waiting for {event.waits_for}" if end == "wait" else "compensating"
+        state = waiting if event.waits_for else event.state
         now_is = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
         ended = f"attempt {event.attempt} {_ENDS.get(end, end)}"
         log.info(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict
 from datetime import datetime
 from functools import partial
@@ -355,9 +355,6 @@ def _as_json(record: JobRecord) -> dict[str, Any]:
     import msgspec
 
     values = asdict(record)
-    if record.headers is not None:
-        try:
-            values["headers"] = msgspec.json.decode(record.headers)
-        except (msgspec.MsgspecError, RecursionError):
-            values["headers"] = record.headers
+    with suppress(msgspec.MsgspecError, RecursionError):
+        values["headers"] = msgspec.json.decode(record.headers or "")
     return values

@@ -19,8 +19,7 @@ INCIDENTS = (
     "A deploy changed the signature of shop.refund, and older jobs are blocked.",
     "A shop.sync_stock job hangs with its lock. Cancel it, and the others run.",
     "A customer asks about order 4750. Search for it.",
-    "A large order waits for your approval. Open it under Jobs, Waiting, and send true or false.",
-    "Another one has failed, and has undone its steps. Open shop.fulfil under Failures.",
+    "One shop.fulfil has undone its steps. The other waits for your approval: send it true or false.",
 )
 
 jobs = JobGroup()
@@ -69,16 +68,10 @@ def refund(order: int, cents: int) -> None:
     """Refund an order. The previous release had no `cents`."""
 
 
-@jobs.job(name="shop.release_stock", queue="stock", max_attempts=3, timeout=30)
-async def release_stock(order: int) -> None:
-    """Put an order's goods back."""
-    await _work(0.5)
-
-
 @jobs.job(name="shop.fulfil", max_attempts=3, timeout=30)
 async def fulfil(ctx: Context, order: int, cents: int, country: str) -> None:
     """Reserve, charge and ship a large order. It is undone if that fails, or if it isn't approved."""
-    await ctx.aadd_compensation("release", release_stock.prepare(order))
+    await ctx.aadd_compensation("restock", sync_stock.prepare("lyon"))
     await ctx.astep("reserve", _work, 0.5)
     await ctx.aadd_compensation("refund", refund.prepare(order, cents))
     await ctx.astep("charge", _work, 0.5)

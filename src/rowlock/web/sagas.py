@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from rowlock.features.steps.outstanding import COMPENSATION_JOBS
 from rowlock.model.steps import Compensation
 from rowlock.store.admin.records import JobRecord
@@ -25,6 +23,6 @@ _REFUSED: dict[str | None, set[str]] = {
 _CLOSED = {"compensate", "replay", "replay_runnable", "signal"}
 
 
-def allowed(actions: Sequence[str], *records: JobRecord) -> list[str]:
+def allowed(actions: list[str], *records: JobRecord) -> list[str]:
     """Return those of the actions that apply to at least one of the jobs."""
     return [each for each in actions if any(each not in _REFUSED.get(job.compensation, _CLOSED) for job in records)]

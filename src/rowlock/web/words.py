@@ -100,9 +100,8 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
             how = f"It ended at attempt {record.attempt}" if record.attempt else "It has ended"
         category = record.error_category or "failed"
         cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES.get(category, category)
-        frame = innermost_frame(record.error_location)
-        last = f"The last time: {cause}{f' in {frame}' if frame else ''}"
-        last = ": ".join(filter(None, (last, record.error_summary)))
+        place = f" in {frame}" if (frame := innermost_frame(record.error_location)) else ""
+        last = ": ".join(filter(None, ("The last time", f"{cause}{place}", record.error_summary)))
         notes = "".join(f" {each[:1].upper()}{each[1:]}." for each in why.clauses[1:])
         return f"{how}, and won't run again by itself.", with_stop(last) + notes if notes else last
     worker = "worker " if why.state is State.RUNNING else ""

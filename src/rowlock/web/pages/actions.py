@@ -15,7 +15,7 @@ from rowlock.admin.schemas.sums import sum_results
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.features.debounce.successors import cancel_notice
 from rowlock.model.job_filter import JobFilter
-from rowlock.model.settlement import Phase, State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import with_stop
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import JobRecord, matching
@@ -50,10 +50,10 @@ DONE = {
 }
 
 
-def actions_for(state: State | None, *records: JobRecord, is_due: bool) -> list[str]:
-    """Return the actions to offer for these jobs, which are in this state."""
-    offered = () if state is None else _OFFERED[state]
-    return allowed([each for each in offered if not (is_due and each == "run_now")], *records)
+def actions_for(state: State | None, phase: State | Phase | Ending | None, *records: JobRecord) -> list[str]:
+    """Return the actions to offer for these jobs, which are in this state and phase."""
+    offered = () if state is None or phase is Ending.RETRIED else _OFFERED[state]
+    return allowed([each for each in offered if not (phase is Phase.DUE and each == "run_now")], *records)
 
 
 def _action(page: PageContext) -> str:
@@ -171,8 +171,8 @@ def change(page: PageContext) -> Response:
 
 def _method(page: PageContext, action: str) -> Callable[..., Any]:
     jobs = page.views.jobs
-    action = "cancel" if action == "compensate" else action
-    return partial(jobs.replay, runnable=True) if action == "replay_runnable" else getattr(jobs, action)
+    others = {"replay_runnable": partial(jobs.replay, runnable=True), "compensate": jobs.cancel}
+    return others.get(action) or getattr(jobs, action)
 
 
 def _describe(action: str, done: BulkResult) -> str:

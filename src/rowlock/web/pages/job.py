@@ -18,7 +18,7 @@ from rowlock.features.steps.inspection import of_job
 from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
-from rowlock.model.settlement import Ending, Phase, State
+from rowlock.model.settlement import State
 from rowlock.model.steps import declared_signals, run_number
 from rowlock.model.validation import with_stop
 from rowlock.store.admin import audit
@@ -95,15 +95,15 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
     phase = phase_of(record, now)
     # Replaying a job that this program can't run would only block it again.
     cannot_run = why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
-    actions = [] if phase is Ending.RETRIED else actions_for(record.state, record, is_due=phase is Phase.DUE)
+    actions = actions_for(record.state, phase, record)
     if cannot_run:
         actions = allowed(["compensate", "purge", "replay"], record)
     if saved.parents and page.db.run(needed, [id]):
         actions = [each for each in actions if each not in {"cancel", "compensate", "purge"}]
     if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
         actions = [each for each in actions if each != "run_now"]  # the job would only wait again
-    can_signal = page.access.act and record.state is not State.SUCCEEDED and bool(saved.steps or saved.unfinished)
-    can_signal = can_signal and bool(allowed(["signal"], record))
+    reads_signals = record.state is not State.SUCCEEDED and allowed(["signal"], record)
+    can_signal = page.access.act and reads_signals and (saved.steps or saved.unfinished)
     return page.render(
         "job.html",
         400 if refusal else 200,

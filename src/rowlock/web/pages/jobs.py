@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.paging import Cursor, time_shares
-from rowlock.model.settlement import Ending, Phase, State
+from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import records
 from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, JobRecord, Page
@@ -86,7 +86,6 @@ def jobs(page: PageContext) -> Response:
     # Also look the search term up as a job id, because the scan may stop before it reaches that job.
     id = id_of(filter.get("search") or "")
     with_id = {} if id is None else scope.read(records.listed, [id])
-    actions = actions_for(wanted.state, *(each for _, each in found.items), is_due=wanted.phase is Phase.DUE)
     return page.render(
         "jobs.html",
         rows=job_rows(page, found.items),
@@ -96,7 +95,7 @@ def jobs(page: PageContext) -> Response:
         counts=_tab_counts(page, wanted, pages, cursor, timeout_s / 2),
         filter={name: value for name, value in filter.items() if name != "search_payloads"},
         live=live,
-        actions=[] if wanted.phase is Ending.RETRIED else actions,
+        actions=actions_for(wanted.state, wanted.phase, *(each for _, each in found.items)),
         names=sorted({job.name for job in page.views.app.declared_jobs.values()}),
     )
 
