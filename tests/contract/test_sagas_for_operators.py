@@ -163,6 +163,23 @@ def test_a_bulk_command_says_how_many_jobs_it_skips(cli: Any) -> None:  # contra
 
 
 @only_logic
+def test_a_failed_step_ends_before_the_compensations_begin(shop: Shop, ada: Visitor) -> None:  # contract: U18
+    def ship() -> None:
+        raise Dead("sold out")
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", shop.day.using(delay="1d").prepare(1))
+        ctx.step("ship", ship)
+
+    path = f"/jobs/{order.enqueue().id}"
+    shop.t.drain()
+    shop.t.advance(hours=1)
+    assert re.search("ship failed .* refund under way", ada.text(path))
+    assert [round(float(each)) for each in re.findall(r'%" width="([0-9.]+)%"', ada.get(path).text)] == [1, 100]
+
+
+@only_logic
 def test_steps_with_one_name_dont_hide_each_other(shop: Shop, ada: Visitor) -> None:  # contract: U18
     @shop.job()
     def order(ctx: Context) -> None:
