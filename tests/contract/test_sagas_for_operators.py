@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 
-from rowlock import Context, Dead
+from rowlock import Context, Dead, Signal
 from rowlock.cli.attempt_log import AttemptLog
 from support.cli import commands
 from support.shop import Shop, only_logic, open_shop
 from support.visitor import Visitor, by_name
 
 shop = pytest.fixture(open_shop)
+paid = Signal[bool]("paid")  # the page has a form only if a signal is declared
 OFFERED = {
     "asleep": {"run_now", "cancel", "update", "signal"},
     "halted": {"replay", "compensate", "signal"},

@@ -167,7 +167,7 @@ def test_the_demo_has_traffic_and_failures_until_ctrl_c(tmp_path: Path) -> None:
             wait_until(lambda: db.execute(sagas).fetchall() == [("pending", "outstanding"), ("dead", "done")], 60)
             with httpx2.Client(follow_redirects=True, timeout=BOUND, trust_env=False) as visitor:
                 [[id]] = db.execute("SELECT min(id) FROM rowlock_job WHERE job = 'shop.fulfil'")
-                page = visitor.get(url).url.join(f"/jobs/{id}")
+                page = f"{str(visitor.get(url).url).rstrip('/')}/jobs/{id}"
                 visitor.post(
                     page, data={"token": visitor.cookies["rowlock_token"], "signal": "approval", "value": "true"}
                 )

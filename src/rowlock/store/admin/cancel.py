@@ -135,7 +135,7 @@ def _batch(
         planned = {id: state for id, state in planned.items() if id not in refused}
     if dry_run and (ended := [rows[id] for id in planned if rows[id].state in DEAD_LETTERS and not force]):
         taken: Mapping[int, int] = yield Step(lambda conn: _reopen(conn, db, ended, dry_run=True))
-        return CancelResult({id: state for id, state in planned.items() if id not in taken}, entry, taken)
+        return CancelResult({id: state for id, state in planned.items() if id not in taken}, entry, rows, taken)
     if dry_run or not planned:
         return CancelResult(planned, entry, rows)
     states = {id: rows[id].state for id in planned}

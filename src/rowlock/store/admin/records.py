@@ -195,7 +195,7 @@ def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, i
 
 def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int, also: str) -> list[int]:
     """Return the ids of the oldest `limit` jobs of this state that match the filter, and the SQL condition `also`."""
-    wanted = [*conditions(conn, db, replace(filter, state=None)), literal_column(also)]
+    wanted: list[Any] = [*conditions(conn, db, replace(filter, state=None)), literal_column(also)]
     return oldest(conn, db, state, wanted, after=0, limit=limit)
 
 
