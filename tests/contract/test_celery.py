@@ -345,6 +345,7 @@ def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, re
     shop.celery.control.revoke(tail.id)
     shop.celery.control.revoke_by_stamped_headers({"order": 7})
     assert waiting.state == "REVOKED"
+    assert [(each.state, each.count) for each in shop.app.jobs.counts()] == [("cancelled", 1), ("pending", 3)]
     with shop.worker():
         shop.idle()
     assert (sorted(ran), kept.state, tail.state, len(revoked)) == (["head", "kept"], "SUCCESS", "REVOKED", 3)
@@ -353,7 +354,22 @@ def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, re
     assert [each.name for each in shop.app.queues.list()] == ["celery"]
     with shop.worker():  # it ends the revocations when they are due, whatever its queues are
         shop.app.jobs.run_now(queue=adapters.NOTES_QUEUE)
-        wait_until(lambda: len(shop.jobs(queue=adapters.NOTES_QUEUE, state="succeeded")) == 2)
+        wait_until(lambda: len(shop.jobs(queue=adapters.NOTES_QUEUE, state="succeeded")) == 3)
+    assert {each.state: each.count for each in shop.app.jobs.counts()} == {"succeeded": 2, "cancelled": 3}
+
+
+@on_sqlite
+def test_a_revocation_is_announced_by_a_worker_that_knows_the_task(shop: Shop, receive):
+    # contract: Y4
+    revoked = receive(signals.task_revoked)
+    shop.celery.send_task("get", (1,), queue="elsewhere").revoke()
+    [before] = shop.jobs(queue=adapters.NOTES_QUEUE)
+    with shop.worker():
+        wait_until(lambda: (job := shop.app.jobs.get(before.id)).finished_at or job.run_at > before.run_at)
+        shop.task()(get)
+        shop.app.jobs.run_now(queue=adapters.NOTES_QUEUE)
+        shop.idle()
+    assert len(revoked) == 1
 
 
 def test_inspect_and_purge(shop: Shop, monkeypatch):

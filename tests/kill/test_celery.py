@@ -179,6 +179,7 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
     else:
         worker.signal(signal.SIGQUIT if how == "cold shutdown" else signal.SIGKILL)
     assert worker.wait() != 0 or how == "cold shutdown"
+    assert "celery/worker.py" not in worker.stderr  # in a traceback. Those of the crashed jobs don't pass through it
     wait_until(lambda: all(map(is_gone, [engine, *(each.pid for each in kit.effects())])))
     kit.release("late")
     start(kit)
@@ -188,6 +189,45 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
         get(early, 60)
     assert "because it doesn't have acks_late" in dead(kit)["early"]
     assert (len(kit.effects("early")), len(kit.effects("late"))) == (1, 2)
+
+
+@pytest.mark.rest
+@on_sqlite
+def test_a_time_limit_doesnt_count_the_wait_of_a_follow_up(shop, engine):
+    # contract: Y10
+    more = "signals.task_postrun.connect(lambda **_: note('returned'), weak=False)"
+    kit = shop("prefork", more=more)
+    tasks = kit.module
+    (tasks.early.si().set(time_limit=2) | tasks.say.si("next")).delay()
+    (tasks.late.si().set(soft_time_limit=2) | tasks.say.si("next")).delay()
+    worker = start(kit)
+    kit.wait_for("early", timeout=60), kit.wait_for("late")
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE rowlock_job SET priority = priority")
+        kit.release("early"), kit.release("late")
+        kit.wait_for("returned", 2)
+        time.sleep(3)
+    wait_until(lambda: dead(kit) or len(kit.effects("next")) == 2)
+    assert (dead(kit), "time limit" in worker.stderr) == ({}, False)
+
+
+@pytest.mark.rest
+@on_sqlite
+def test_a_hung_process_holds_neither_a_large_message_nor_the_shutdown(shop):
+    # contract: Y14
+    kit = shop("prefork", more="@task()\ndef large(text): ...", job={"lease_ms": 3_000})
+    app, worker = kit.module.app, start(kit)
+    kit.module.large.apply_async(["x" * 1_000_000], countdown=3_600)
+    get(kit.module.say.delay("started"), 60)
+    worker.pause()
+    app.jobs.run_now(job="large")
+    for expected in (("running", 1), ("pending", 0)):
+        wait_until(lambda e=expected: [(job.state, job.attempt) for job in app.jobs.list(job="large").items] == [e])
+    worker.resume()
+    wait_until(lambda: app.jobs.list(job="large", state="succeeded").items)
+    os.kill(engine := engine_pid(kit), signal.SIGSTOP)
+    worker.term()
+    assert (worker.wait(20), is_gone(engine)) == (1, True)
 
 
 @pytest.mark.databases("postgresql", reason="Y3: on SQLite, a lease is renewed only after twenty minutes")

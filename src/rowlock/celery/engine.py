@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import pickle
 import signal
 import threading
 from collections.abc import Collection
@@ -51,9 +52,9 @@ class Pipe:
         self._sending = threading.RLock()  # Celery's cold shutdown runs in a signal handler
 
     def send(self, message: object) -> None:
-        """Send a message. If the other end is gone, this end's reader finds that out."""
+        """Send a message, or its pickle. If the other end is gone, this end's reader finds that out."""
         with self._sending, suppress(OSError):
-            self.connection.send(message)
+            self.connection.send_bytes(message if isinstance(message, bytes) else pickle.dumps(message))
 
     def receive(self) -> Any:
         """Wait for the next message. Return None if the other end is gone."""
@@ -82,6 +83,7 @@ class Engine:
         self._app = app
         self._revocations = revocations
         self._pipe = pipe
+        self._outbox = SimpleQueue[bytes]()
         self._lock = threading.Lock()
         self._waiting: dict[str, SimpleQueue[Ended]] = {}
         self._consuming = threading.Event()
@@ -93,6 +95,7 @@ class Engine:
     def serve(self) -> None:
         """Run Rowlock's worker until Celery's has stopped."""
         threading.Thread(target=self._read, name="rowlock-celery-reader", daemon=True).start()
+        threading.Thread(target=self._write, name="rowlock-celery-writer", daemon=True).start()
         try:
             adapters.run_worker(self._app, self)
             while self._interrupted.is_set() and not self._is_closed:
@@ -104,6 +107,7 @@ class Engine:
             )
         finally:
             self._app.close()
+            self._outbox.put(b"")
             self._pipe.send(None)
 
     def serve_and_exit(self) -> NoReturn:
@@ -141,7 +145,7 @@ class Engine:
         try:
             receive_by = min(beats.main[0], monotonic()) + self._lease_s
             beats.received[slot], beats.lease_end[slot] = 0, _lease_end(ctx)
-            self._pipe.send(delivery._replace(slot=slot, receive_by=receive_by))
+            self._outbox.put(pickle.dumps(delivery._replace(slot=slot, receive_by=receive_by)))
             is_revoked = False
             while True:
                 with suppress(Empty):
@@ -152,9 +156,13 @@ class Engine:
                     self._end(delivery.tag, Ended("unstarted"))
                 elif ctx.stop_reason is StopReason.CANCELLED and not is_revoked:
                     is_revoked = True
-                    self._pipe.send(("terminate", delivery.tag, self._revocations.signal_of(ctx)))
+                    self._outbox.put(pickle.dumps(("terminate", delivery.tag, self._revocations.signal_of(ctx))))
         finally:
             self._free_slots.append(slot)
+
+    def _write(self) -> None:
+        while message := self._outbox.get():
+            self._pipe.send(message)  # a large one blocks while the main process hangs
 
     def _read(self) -> None:
         while (message := self._pipe.receive()) is not None:

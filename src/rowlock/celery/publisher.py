@@ -62,8 +62,8 @@ class Sender:
 
     ctx: Context
     task_id: str
-    deferred: list[Call] | None
-    """If this is a list, it collects what Celery sends on the task's behalf, until the task has ended."""
+    deferred: list[tuple[TaskMessage, str]] | None
+    """A list collects what Celery sends on the task's behalf, with the keys, until the task has ended."""
     patience_s: float
     """How long a message waits for the database."""
     sent: Counter[str] = field(default_factory=Counter[str])
@@ -117,9 +117,9 @@ class Publisher:
             raise_if_unsent()
         finally:
             _sender.reset(token)
-        with suppress(Exception):  # it becomes the `refusal`
-            for call in sender.deferred or ():
-                self._store(sender, call)
+        with suppress(Exception), _noting_refusal(sender):
+            for message, key in sender.deferred or ():
+                self._store(sender, self.prepare(message, key))
         if sender.refusal is not None:
             raise sender.refusal
 
@@ -154,7 +154,7 @@ class Publisher:
         if sender.deferred is None:
             self._store(sender, call)
         else:
-            sender.deferred.append(call)
+            sender.deferred.append((message, key))
         if _is_retry(sender, message):
             sender.retry = call.job.name, key
 

@@ -6,6 +6,7 @@ import json
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import wraps
 from typing import Any
 
@@ -52,12 +53,12 @@ class Revocations:
         def announce(job: int, signal: str | int = "TERM") -> None:
             self._announce(job)
 
-        app, queue = self.jobs.app, self.jobs.celery.conf.task_default_queue
+        app = self.jobs.app
         with self._lock:
             if REMEMBER not in app.declared_jobs:
-                options = {"max_attempts": 5, "dedupe_for": 0}
-                self.jobs.add(REMEMBER, remember_revoked, signature=remember_revoked, queue=NOTES_QUEUE, **options)
-                self.jobs.add(ANNOUNCE, announce, signature=announce_revoked, queue=queue, priority=0, **options)
+                options = {"max_attempts": 5, "dedupe_for": 0, "queue": NOTES_QUEUE}
+                self.jobs.add(REMEMBER, remember_revoked, signature=remember_revoked, **options)
+                self.jobs.add(ANNOUNCE, announce, signature=announce_revoked, priority=0, **options)
         return app.declared_jobs[REMEMBER], app.declared_jobs[ANNOUNCE]
 
     def revoke(self, task_ids: Iterable[object], *, signal: str | int | None) -> None:
@@ -151,7 +152,7 @@ class Revocations:
         return any(cancelled)
 
     def _cancel_job(self, record: JobRecord, task_id: str, signal: str | int | None) -> bool:
-        announce = self.declare()[1].using(detached=self._publisher.is_detached(), queue=record.queue)
+        announce = self.declare()[1].using(detached=self._publisher.is_detached())
         if signal is not None:  # first, because the worker reads it when it sees the cancel
             announce.using(key=str(record.id), delay=1).enqueue(record.id, signal)
         # With the state in the filter, a job that has started meanwhile isn't stopped.
@@ -173,7 +174,10 @@ class Revocations:
         record = self.jobs.app.jobs.get(id)
         if record.state is State.RUNNING:
             raise Snooze(1)
-        if record.state is State.CANCELLED and record.job in self.jobs.celery.tasks and (stored := self.stored(record)):
+        if record.job not in self.jobs.celery.tasks:  # the worker of another queue may know it
+            if record.finished_at and (age_s := (datetime.now(UTC) - record.finished_at).total_seconds()) < REMEMBER_S:
+                raise Snooze(max(1, age_s / 10))
+        elif record.state is State.CANCELLED and (stored := self.stored(record)):
             request = stored.request(self.jobs.celery, record.job, queue=record.queue, hostname=hostname())
             self.announce(request, terminated=record.attempt > 0)
 

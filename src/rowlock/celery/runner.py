@@ -59,14 +59,17 @@ class Runner:
             return Snooze(PAUSE_S)
         if outcome:
             return outcome
+        attempt = HostedAttempt()
         if (engine := self.engine) is None:
-            ended = self._trace(request)
+            ended = self._trace(request, attempt)
         else:
             tag = secrets.token_hex(8)
-            ended = engine.run(ctx, Delivery(tag, ctx.queue, stored.for_consumer(request, tag), HostedAttempt()))
+            ended = engine.run(ctx, Delivery(tag, ctx.queue, stored.for_consumer(request, tag), attempt))
         if ended.is_announced:
             self._revocations.forget_announcement(ctx)
         try:
+            with self._publisher.sending_as(ctx, str(request.id), patience_s=attempt.record.lease_ms / 1000) as sender:
+                sender.deferred = list(ended.follow_ups)
             with self._publisher.sending_as(ctx, str(request.id)):
                 with suppress(DatabaseUnavailable):  # the job then shows the loss of the process, and not the outage
                     if ended.how == "lost" and (outcome := self._ended_before_crash(ctx, request)):
@@ -155,7 +158,7 @@ class Runner:
             backend.on_chord_part_return(context, states.SUCCESS, backend.get_result(request.id))
         return True
 
-    def _trace(self, request: Any) -> Ended:
+    def _trace(self, request: Any, attempt: HostedAttempt) -> Ended:
         def call() -> tuple[bool, Any, float]:
             # Through the module, because Sentry replaces this function.
             tracer = trace.build_tracer(request.type, request.task, hostname=self._hostname, app=request.app)
@@ -164,7 +167,7 @@ class Runner:
 
         try:
             # A test's transaction is the only one, so a retry would be rolled back with the task's writes.
-            result, ended = traced(self._publisher, HostedAttempt(), str(request.id), call, defers=True)
+            result, ended = traced(self._publisher, attempt, str(request.id), call, defers=True)
         except (SystemExit, KeyboardInterrupt) as error:
             return Ended("crashed", f"the task raised {type(error).__name__}")
         if ended.how == "rejected":

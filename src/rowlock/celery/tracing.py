@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Literal, NamedTuple
@@ -13,6 +13,7 @@ from celery import signals
 from celery.exceptions import Ignore, Reject, Retry
 
 from rowlock.adapters import HostedAttempt, PortableError
+from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher, Sender, Unsent
 
 NotStarted = Literal["unstarted", "postponed", "discarded"]
@@ -34,6 +35,8 @@ class Ended(NamedTuple):
     timed_out: bool = False
     is_announced: bool = False
     """Whether Celery's worker has announced that the task is revoked."""
+    follow_ups: Sequence[tuple[TaskMessage, str]] = ()
+    """The deferred messages with their keys. The engine stores them, because a time limit would end the task's wait."""
 
 
 def in_pool(step: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any) -> Any:
@@ -51,7 +54,7 @@ def traced(
     The `options` are those of `Publisher.sending_as`.
     """
     raised: dict[str, BaseException | None] = {}
-    token, result = _raised.set(raised), None
+    token, result, follow_ups = _raised.set(raised), None, ()
     try:
         with attempt.running(), publisher.sending_as(attempt.context(), task_id, **options) as sender:
             try:
@@ -59,13 +62,14 @@ def traced(
                 error = exception_of(result[1]) if result[0] else None
             except Exception as escaped:  # noqa: BLE001 - the pool `threads` would report it to nobody
                 result, error = ExceptionInfo(), escaped
+            follow_ups, sender.deferred = sender.deferred or (), None
     except Unsent as unsent:
         return None, Ended("crashed", str(unsent))
     except Exception as refusal:  # noqa: BLE001 - it becomes the job's error
-        return result, Ended("failed", error=portable(refusal))
+        return result, Ended("failed", error=portable(refusal), follow_ups=follow_ups)
     finally:
         _raised.reset(token)
-    return result, _ended(sender, raised.get(task_id) or error)
+    return result, _ended(sender, raised.get(task_id) or error)._replace(follow_ups=follow_ups)
 
 
 def exception_of(info: Any) -> BaseException:

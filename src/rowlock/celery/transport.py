@@ -16,7 +16,6 @@ from rowlock.celery.engine import WATCH_S
 from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
-from rowlock.celery.revocations import ANNOUNCE
 from rowlock.celery.tracing import Ended
 from rowlock.errors import ArgumentError, EnqueueValueError, NotMigrated
 
@@ -114,8 +113,7 @@ class Channel(virtual.Channel):
             waiting = self._publisher.jobs.app.jobs.counts(states=[State.PENDING])
         except NotMigrated:  # a system check of Django can ask before `migrate` runs
             return 0
-        announcements = self.connection.adapter.revocations.records(job=ANNOUNCE, state=State.PENDING, queue=queue)
-        return max(0, sum(each.count for each in waiting if each.queue == queue) - len(list(announcements)))
+        return sum(each.count for each in waiting if each.queue == queue)
 
     def _purge(self, queue: str) -> int:
         """Cancel the queue's waiting tasks. Plain jobs in it stay."""

@@ -79,7 +79,7 @@ class EngineStep(bootsteps.StartStopStep):
         engine = Engine(app, adapter.revocations, Pipe(theirs), parent.hostname, self._queues, self._slots)
         adapter.runner.engine, engine.time_limit, self._heartbeats = engine, parent.time_limit, engine.heartbeats
         is_command = isinstance(parent, Worker) and threading.current_thread() is threading.main_thread()
-        self._is_new = hasattr(os, "fork") and bool(is_command or self._has_children or parent.beat)
+        self._is_new = hasattr(os, "fork") and bool(is_command or self._has_children or self._worker.beat)
         """Whether this process is neither the engine's, nor has run a task."""
         if self._is_new:
             for fixup in checks.django_fixups(parent.app):
@@ -109,11 +109,17 @@ class EngineStep(bootsteps.StartStopStep):
         self._reader.start()
 
     def stop(self, parent: Any, *, is_cold: bool = False) -> None:
-        """Wait until the engine has settled all jobs. The pool has ended."""
+        """Wait until the engine has settled all jobs, or for a lease. The pool has ended."""
         for task in list(self._tasks.values()):
             has_started = is_cold or task.request.time_start is not None
             self._end(task, Ended("crashed", "the worker stopped") if has_started else Ended("unstarted"))
-        self._reader.join()
+        lease_s = self._adapter.jobs.app.settings.job.lease_ms / 1000
+        self._reader.join(None if self._pid is None else lease_s)
+        if self._pid is not None and self._reader.is_alive():
+            log.error("Rowlock's engine didn't stop in %g s, so it is killed. Its jobs count as crashed.", lease_s)
+            os.kill(self._pid, 9)
+            parent.exitcode = 1
+            self._reader.join()
         self._pipe.connection.close()
         self._adapter.step = self._adapter.runner.engine = self._adapter.revocations.events = None
         self._hosting.close()
@@ -276,7 +282,7 @@ class EngineStep(bootsteps.StartStopStep):
     @contextmanager
     def _reporting(self, task: Task, ended: Ended) -> Generator[None]:
         """End a task after Celery has reported its end in the block."""
-        request, is_unreported = task.request, ended.how == "lost"
+        request, is_unreported, follow_ups = task.request, ended.how == "lost", ended.follow_ups
         try:
             with self._sending(task):
                 yield
@@ -284,7 +290,7 @@ class EngineStep(bootsteps.StartStopStep):
             is_unreported = is_unreported and (task.is_requeued or is_stopped)
         finally:
             ended = task.ended or (ended._replace(how="crashed") if is_unreported else ended)
-            self._end(task, ended._replace(is_announced=request._already_revoked))  # noqa: SLF001
+            self._end(task, ended._replace(is_announced=request._already_revoked, follow_ups=follow_ups))  # noqa: SLF001
 
     def _end(self, task: Task, ended: Ended) -> None:
         if self._tasks.pop(task.delivery.tag, None) is not None:
@@ -325,6 +331,8 @@ def _flush_unsent(pool: Any, flush: Callable[[], None]) -> None:
     At a shutdown, Celery forgets each task whose child hasn't confirmed it yet. That child runs it all the same, so
     handing it back would run it twice.
     """
+    if pool._pool is None:  # noqa: SLF001 - a cold shutdown has ended it
+        return
     sent = [job for job in pool._pool._cache.values() if job._write_to and not job._accepted]  # noqa: SLF001
     for job in sent:
         job._accepted = True  # noqa: SLF001
