@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -282,6 +283,38 @@ async def test_no_compensation_starts_beside_the_old_handler(
         await live.app.jobs.acancel(job.id)
         await wait_until_async(lambda: live.row(job).compensation == "done")
     assert calls == ["stuck", "release"]
+
+
+@only_logic
+@pytest.mark.parametrize("how", ["to_thread", "pool"])
+def test_a_step_on_another_thread_ends_before_its_compensation(sagas: Sagas, how: str) -> None:  # contract: U20, U6
+    begun, compensated = threading.Event(), threading.Event()
+
+    def charge() -> None:
+        begun.set()
+        if how == "to_thread":
+            sagas.jobs.cancel(id)
+            sagas.t.advance(1)
+        compensated.wait(0.3)  # it is set at once if the worker doesn't wait for this thread
+        sagas.calls.append("charge")
+
+    @sagas.shop.job()
+    def refund() -> None:
+        sagas.calls.append("refund")
+        compensated.set()
+
+    async def to_thread(ctx: Context) -> None:
+        await ctx.aadd_compensation("refund", refund.prepare())
+        await ctx.astep("charge", asyncio.to_thread, charge)
+
+    def pool(ctx: Context) -> None:
+        ctx.add_compensation("refund", refund.prepare())
+        threading.Thread(target=ctx.step, args=("charge", charge)).start()
+        begun.wait(20)
+        raise Dead("no")
+
+    id = sagas.shop.job()(pool if how == "pool" else to_thread).enqueue().id
+    assert (sagas.end(id)[2], sagas.calls) == ("done", ["charge", "refund"])
 
 
 # --- dropping -------------------------------------------------------------------------------------------------------
@@ -572,6 +605,23 @@ def test_an_earlier_runs_compensation_is_no_duplicate(sagas: Sagas) -> None:  # 
     sagas.shop.run(id := order.enqueue().id)
     sagas.jobs.replay(id, restart=True)
     assert (sagas.end(id)[2], sagas.calls) == ("done", ["refund"] * 2)
+
+
+@only_logic
+def test_a_replay_starts_a_compensation_anew_that_has_undone_its_own_work(sagas: Sagas) -> None:  # contract: U20
+    inner = sagas.declare(lambda ctx: ctx.child("middle", sagas.shop.day.prepare(1)), name="inner")
+    sagas.shop.broken = {1}
+
+    @sagas.shop.job()
+    def outer(ctx: Context) -> None:
+        ctx.add_compensation("inner", inner.prepare())
+        raise Dead("no")
+
+    id = outer.enqueue().id
+    assert sagas.end(id)[2] == "running"
+    sagas.shop.broken = set()
+    sagas.jobs.replay(id)
+    assert (sagas.end(id)[2], sagas.calls) == ("done", [*INNER, *INNER_UNDONE, *INNER, 1])
 
 
 def test_a_blocked_compensation_is_reported_like_a_dead_one(sagas: Sagas) -> None:  # contract: U20, U21

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Context, Signal
+from rowlock import Context, Dead, Signal
 from support.shop import Shop, only_logic, open_shop
 
 approval = Signal[bool]("approval")
@@ -140,6 +140,16 @@ async def _tested_step(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
         await pay()
 
 
+async def _compared_step(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
+    if ctx.astep("verdict", str) != "fraud":
+        await pay()
+
+
+async def _dead(ctx: Context, _: object) -> None:
+    ctx.adrop_compensation("refund")
+    raise Dead("no")
+
+
 async def _sleep(ctx: Context, pay: Callable[[], Awaitable[Any]]) -> None:
     paying = pay()
     ctx.asleep("cool off", "14d")
@@ -165,7 +175,9 @@ async def _continuation(ctx: Context, _: object) -> None:
     ctx.continue_as_new()
 
 
-@pytest.mark.parametrize("code", [_gate, _tested_step, _sleep, _child, _compensation, _return, _continuation])
+@pytest.mark.parametrize(
+    "code", [_gate, _tested_step, _compared_step, _dead, _sleep, _child, _compensation, _return, _continuation]
+)
 def test_a_forgotten_await_is_a_step_error(shop: Shop, code: Any) -> None:  # contract: U24
     @shop.job()
     async def order(ctx: Context) -> None:

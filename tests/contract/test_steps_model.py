@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from rowlock import Context, Dead, Retry, Signal, Snooze
 from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
+from rowlock.worker.attempts import attempt
 from support.live import hang_until_timeout
 from support.shop import Shop, only_logic, open_shop
 
@@ -255,6 +256,7 @@ def test_a_handler_takes_the_same_branches_wherever_it_is_interrupted(
     workflows = Workflows(shop)
     finish = workflows.finish
     monkeypatch.setattr(sql, "save", workflows.save)
+    monkeypatch.setattr(attempt, "STEP_GRACE_S", 0)
 
     @settings(
         max_examples=int(os.environ.get("ROWLOCK_TEST_PROGRAMS", "8")),

@@ -49,7 +49,7 @@ class Awaits:
 
 
 class _Guarded(Coroutine[Any, Any, Any]):
-    """A step's coroutine that can't be tested for truth."""
+    """A step's coroutine that can't be tested for truth, or compared with a value."""
 
     def __init__(self, awaits: Awaits, name: str, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._awaits = awaits
@@ -58,6 +58,12 @@ class _Guarded(Coroutine[Any, Any, Any]):
 
     def __bool__(self) -> bool:
         return self._awaits.refuse(self)
+
+    def __eq__(self, other: object) -> bool:
+        return self is other if isinstance(other, Awaitable) else self._awaits.refuse(self)
+
+    def __hash__(self) -> int:
+        return id(self)
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._coroutine.__await__()

@@ -83,7 +83,9 @@ def advance(conn: Connection, db: Database, id: int, replay: Replay) -> Advanced
             if not (readable := ROW_FORMAT.read(db, [row])):
                 return _end(conn, db, job, f"compensation {row.name!r} can't be read")
             step = readable[0][1]
-            found = select(_job.id, _job.state, _job.queue).join(schema.batch_job, _member.job_id == _job.id)
+            found = select(_job.id, _job.state, _job.queue, _job.compensation).join(
+                schema.batch_job, _member.job_id == _job.id
+            )
             child = None if step.batch is None else conn.execute(found.where(_member.batch == step.batch)).first()
             if child is None or child.state != State.SUCCEEDED:
                 return _go_on(conn, db, job, step, child, replay)
@@ -110,7 +112,8 @@ def _go_on(conn: Connection, db: Database, job: Any, step: Checkpoint, child: An
         _mark(conn, db, job.id, step, StepStatus.AGAIN)
         how = "is gone" if child is None else f"is {child.state} (job {child.id})"
         return _end(conn, db, job, f"compensation {step.name!r} {how}")
-    if child is None or step.batch is None:
+    # A compensation can be a saga, too. If it has undone its own work, no replay runs it.
+    if child is None or step.batch is None or child.compensation in {Compensation.DONE, Compensation.DROPPED}:
         return _start(conn, db, job, step)
     try:
         children.replay_failed(conn, db, step.batch, replay, replay.states)

@@ -447,6 +447,8 @@ class StepRunner:
     def end(self, value: Any, error: BaseException | None) -> Any:
         """Return or raise the attempt's result, given what the handler returned or raised."""
         self._has_ended = True
+        with self._lock:  # or a step on another thread would run beside whatever follows the attempt
+            self._lock.wait_for(lambda: not self._active or self._taken)
         _raise_interruption(error)
         error = _first_in(error, StepFailed) or error
         for step in self._last_rows(value, error):
@@ -461,10 +463,10 @@ class StepRunner:
             for each in self._taken:
                 if not each.is_cancelled:
                     each.task.cancel()
-            await self._until(lambda: not self._taken)
+            await self._until(lambda: not self._taken and not self._active)
         _raise_interruption(error)
         error = _first_in(error, StepFailed) or error
-        await self._until(lambda: not self._taken)
+        await self._until(lambda: not self._taken and not self._active)
         for step in self._last_rows(value, error):
             await self._sql.arun(partial(self._journal.save, step))
         return self._result(value, error)
@@ -474,6 +476,7 @@ class StepRunner:
         journal = self._journal
         if error is None and journal.leaving is None:
             journal.leaving = journal.rewind
+        if (error is None or isinstance(error, Dead)) and journal.leaving is None:
             with suppress(Leave):
                 self._awaits.check()
         end = journal.leaving or error or value
