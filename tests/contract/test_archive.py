@@ -235,3 +235,23 @@ def test_a_ttl_also_archives_rows(case: Case) -> None:
     t.app.lifecycle(live, Lifecycle("event", ttl=Ttl("ends", "1d"), archive=Archive(old, **where)))
     assert t.sweep().swept == 1
     assert values(target, old.c.id) == [1]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite has no sessions")
+@pytest.mark.parametrize("case", ["two databases"], indirect=True)
+def test_the_source_waits_for_a_slow_archive(case: Case, database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: N7, K2
+    look = {
+        "postgresql": "SELECT setting::int / 1000 FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'",
+        "mariadb": "SELECT @@idle_transaction_timeout",
+    }.get(database.dialect, "SELECT @@wait_timeout")
+    sources, limits, hold, copy = list[sa.Connection](), list[int](), moving.hold, moving.copy
+
+    def note(*_: Any) -> None:
+        limits.append(sources[0].exec_driver_sql(look).scalar_one())
+
+    monkeypatch.setattr(moving, "hold", lambda conn, *args: sources.append(conn) or hold(conn, *args))
+    monkeypatch.setattr(moving, "copy", lambda *args: note() or copy(*args))
+    filled(case, [31 * DAY])
+    assert case[0].sweep().swept == 1
+    assert limits == [120]

@@ -6,12 +6,15 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, Published
+from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
+from rowlock.store.dialects.postgresql.connector import PostgreSQLConnector
 from rowlock.worker.maintenance import reaper
 from support import pooler
 from support.databases import Database
@@ -36,8 +39,9 @@ class VanishHereError(Exception):
 @contextmanager
 def short_limits(margin_s: int = 1) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("postgresql.connector", "mysql.connector", "mysql.enqueue"):
+        for module in ("postgresql.connector", "mysql.connector"):
             patch.setattr(f"rowlock.store.dialects.{module}.SILENCE_S", 2)
+        patch.setattr("rowlock.store.dialects.mysql.enqueue.KEY_LOCK_S", 2)
         for module in ("store.sessions.handler_transaction", "features.queue_tables.lock_sessions.connections"):
             patch.setattr(f"rowlock.{module}.MARGIN_S", margin_s)
         patch.setattr("rowlock.worker.worker.FLUSH_S", 0.1)
@@ -178,3 +182,81 @@ async def test_a_handler_that_overruns_keeps_its_row(  # contract: K2
             await asyncio.to_thread(ended.wait, BOUND)
             await wait_until_async(lambda: live.told("settled") or live.told("lost"))
     assert not live.told("lost")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_key_lock_outlasts_the_wait_of_the_callers_insert(  # contract: K2
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine, is_lost: bool
+) -> None:
+    if database.dialect == "postgresql":
+        pytest.skip("the caller's own session locks the keys")
+    live, seen = Live(app_factory, database), list[Any]()
+    work = declare(live, "claim", "")
+
+    def look(conn: sa.Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if "GET_LOCK" in statement:
+            seen.extend(
+                conn.exec_driver_sql("SELECT CONNECTION_ID(), @@wait_timeout, @@innodb_lock_wait_timeout").one()
+            )
+
+    def kill(conn: sa.Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if is_lost and "INSERT INTO rowlock_job" in statement:
+            conn.exec_driver_sql(f"KILL {seen[0]}")
+
+    sa.event.listen(live.store.engine(), "before_cursor_execute", look)
+    with engine.begin() as conn:
+        sa.event.listen(conn, "before_cursor_execute", kill)
+        job = work.using(conn, key="key").enqueue(1, "")
+        assert seen[1] > conn.exec_driver_sql("SELECT @@innodb_lock_wait_timeout").scalar_one()
+    assert live.app.jobs.get(job.id).state == "pending"
+
+
+@pytest.mark.parametrize("method", ["fail_exhausted", "relock"])
+async def test_each_transaction_of_a_row_lock_has_a_limit_behind_a_pooler(  # contract: K2
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    if database.dialect != "postgresql" or pooler.found() is None:
+        pytest.skip("this needs PostgreSQL and PgBouncer")
+    real, seen = getattr(RowLockedRows, method), list[Any]()
+    look = "SELECT current_setting('idle_in_transaction_session_timeout'), current_setting('application_name')"
+
+    def watched(form: Any, conn: sa.Connection, *args: Any, **kwargs: Any) -> Any:
+        seen.append(tuple(conn.exec_driver_sql(look).one()))
+        return real(form, conn, *args, **kwargs)
+
+    async def handle(body: str) -> None: ...
+
+    monkeypatch.setattr(RowLockedRows, method, watched)
+    queue = Queue(Live(app_factory, database), "row lock", "attempt")
+    queue.add("one", attempt=1)
+    with queue.live.store.engine().connect() as conn:  # a refused settlement locks the row again
+        conn.exec_driver_sql(
+            "CREATE TABLE child AS SELECT id FROM mail; ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES mail"
+        )
+    letters = queue.letters()
+    queue.live.app.close()
+    with pooler.pooled(database) as url:
+        live = Live(app_factory, database, url=url)
+        live.jobs.subscribe(queue.described, timeout=30, max_attempts=2, dead_letter=letters)(handle)
+        async with live.worker():
+            await wait_until_async(lambda: seen)
+        await live.app.aclose()
+    assert set(seen) == {("45s", "rowlock 45s")}
+
+
+async def test_a_reaper_that_cannot_work_warns_once(  # contract: K2
+    app_factory: Callable[..., App],
+    database: Database,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    if database.dialect != "postgresql":
+        pytest.skip("only PostgreSQL has a reaper")
+    refused = "DO $$ BEGIN RAISE insufficient_privilege; END $$"
+    monkeypatch.setattr(PostgreSQLConnector, "end_silent_sessions", refused)
+    health: Any = SimpleNamespace(query=lambda statement, _: statement)
+    service = reaper.Reaper(Live(app_factory, database).store, health)
+    for _ in range(2):
+        await service.work()
+    await service.db.aclose()
+    assert [record.levelname for record in caplog.records if "silent" in record.message] == ["WARNING"]

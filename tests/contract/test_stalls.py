@@ -256,6 +256,24 @@ async def test_a_login_has_a_deadline(database: Database, monkeypatch: pytest.Mo
 
 
 @SERVERS
+@pytest.mark.parametrize("how", ["listener", "creator"])
+def test_outside_a_worker_an_engine_logs_in_on_the_calling_thread(app: App, database: Database, how: str) -> None:
+    # contract: K2
+    engine, threads = sa.create_engine(sync_url(database.parsed)), set[threading.Thread]()
+    sa.event.listen(engine, "do_connect", lambda *_: threads.add(threading.current_thread()))
+    args, options = engine.dialect.create_connect_args(engine.url)
+
+    def creator() -> Any:
+        threads.add(threading.current_thread())
+        return engine.dialect.connect(*args, **options)
+
+    other, work = program(engine if how == "listener" else sa.create_engine(engine.url, creator=creator))
+    with closing(other):
+        work.enqueue("")
+    assert threads == {threading.current_thread()}
+
+
+@SERVERS
 @pytest.mark.parametrize("at", [b"rl_", b"SELECT", b"SAVEPOINT"], ids=["login", "setup", "begin"])
 async def test_a_transaction_that_cannot_begin_frees_its_slot(  # contract: K2
     app_factory: Callable[..., App], database: Database, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, at: bytes

@@ -203,5 +203,6 @@ class DjangoDatabase(Database):
             transaction.begin()
         except BaseException:
             transaction.abandon()  # otherwise Django's failure to reconnect would replace this error
+            transaction.restore_limits()
             raise
         return transaction

@@ -66,13 +66,15 @@ for _kind in ("QueuePool", "AsyncAdaptedQueuePool"):
 class _OwnEngine(Engine):
     """An engine that raises Rowlock's errors when it can't connect to its server."""
 
-    def __init__(self, db: SqlContext, pool: Pool, dialect: Dialect, url: URL) -> None:
+    def __init__(self, db: SqlContext, pool: Pool, dialect: Dialect, url: URL, *, is_given: bool = False) -> None:
         super().__init__(pool, dialect, url, logging_name=LOGGING_NAME, hide_parameters=True)
         guard(self)
         self._db = db
         if db.dialect.has_server and not dialect.is_async:
             connect = pool._invoke_creator  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-            pool._creator = lambda rec: _log_in(db, connect, rec)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            origin = getattr(pool._creator, "__module__", None)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            is_custom = is_given and (bool(dialect.dispatch.do_connect) or origin != "sqlalchemy.engine.create")
+            pool._creator = lambda rec: _log_in(db, connect, rec, is_custom=is_custom)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
     def raw_connection(self) -> PoolProxiedConnection:
         try:
@@ -95,7 +97,7 @@ def _connect_error(db: SqlContext, error: Exception) -> RowlockError:
     return failure
 
 
-def _log_in(db: SqlContext, connect: Callable[[Any], Any], record: Any) -> Any:
+def _log_in(db: SqlContext, connect: Callable[[Any], Any], record: Any, *, is_custom: bool) -> Any:
     """Open a driver's connection on another thread, because it has no socket yet whose shutdown would end the wait.
 
     This also keeps a signal's exception apart from the errors of the driver and of the application's creator.
@@ -108,6 +110,9 @@ def _log_in(db: SqlContext, connect: Callable[[Any], Any], record: Any) -> Any:
         except BaseException as error:  # noqa: BLE001 - the waiting thread gets it
             opened.set_exception(_connect_error(db, error) if isinstance(error, Exception) else error)
 
+    if is_custom and sockets.user.get() is None and sockets.current_deadline.get() is None:
+        run()  # outside a worker, the application's creator and listeners may read this thread's state
+        return opened.result()
     thread, is_done = threading.Thread(target=copy_context().run, args=(run,), name="rowlock-login", daemon=True), False
     try:
         try:
@@ -148,7 +153,7 @@ def plain_engine(db: SqlContext, target: Target, **options: Any) -> Engine:
         engine = _from_url(db, is_async=False, **options)
         assert engine is not None
         return engine
-    source = partial(_recreated, db, given, roomy=True)
+    source = partial(_recreated, db, given, roomy=True, is_given=True)
     return _bridged(db, source, {}) if given.dialect.is_async else source()
 
 
@@ -159,7 +164,7 @@ def _engine(
     given = _given(db, target, is_async=is_async)
 
     def direct(template: Engine, *, roomy: bool) -> _OwnEngine:
-        engine = _recreated(db, template, roomy=roomy)
+        engine = _recreated(db, template, roomy=roomy, is_given=given is not None)
         _listen(engine, db, given=given is not None, for_handlers=for_handlers)
         if not for_handlers:  # as in `_pool_options`, also for the copy of the application's pool
             engine.pool._reset_on_return = reset_none  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
@@ -221,11 +226,11 @@ def _pool_options(max_connections: int | None, *, for_handlers: bool) -> dict[st
     return {"pool_size": size, "max_overflow": overflow, "pool_timeout": 10, "pool_reset_on_return": None}
 
 
-def _recreated(db: SqlContext, template: Engine, *, roomy: bool) -> _OwnEngine:
+def _recreated(db: SqlContext, template: Engine, *, roomy: bool, is_given: bool) -> _OwnEngine:
     pool = template.pool.recreate()
     if roomy and isinstance(pool, QueuePool):  # allow one connection per slot, whatever the application's pool size
         pool._max_overflow = -1  # noqa: SLF001 - SQLAlchemy has no public setter
-    return _OwnEngine(db, pool, template.dialect, template.url)
+    return _OwnEngine(db, pool, template.dialect, template.url, is_given=is_given)
 
 
 def _bridged(db: SqlContext, make_source: Callable[[], Engine], pool_options: dict[str, Any]) -> _OwnEngine:

@@ -16,7 +16,7 @@ from rowlock.store.process_lock import ProcessLock
 
 user: ContextVar[object] = ContextVar("rowlock_socket_user", default=None)
 """The attempt or the call that this thread is working for."""
-_deadline: ContextVar[list[float] | None] = ContextVar("rowlock_socket_deadline", default=None)
+current_deadline: ContextVar[list[float] | None] = ContextVar("rowlock_socket_deadline", default=None)
 """The monotonic end of the current `within` block. It is in a list, so that leaving the block can lift it."""
 checked_out: dict[object, tuple[object, list[float] | None, Any]] = {}
 """The user, the deadline and the driver's connection of each entry of Rowlock's sync pools that is in use."""
@@ -68,19 +68,19 @@ def shut_all(of_user: object) -> None:
 @contextmanager
 def within(seconds: float) -> Generator[None]:
     """Shut down the sockets that this thread checks out in the block, if the block takes longer than `seconds`."""
-    token = _deadline.set(deadline := [time.monotonic() + seconds])
+    token = current_deadline.set(deadline := [time.monotonic() + seconds])
     try:
         yield
     finally:
         deadline[0] = inf
-        _deadline.reset(token)
+        current_deadline.reset(token)
 
 
 def check_out(_dbapi_connection: Any, entry: Any, *_: object) -> None:
     """Record that this thread uses the driver's connection of a pool's entry. This is a listener of the pool."""
     global _watchdog  # noqa: PLW0603
-    checked_out[entry] = user.get(), _deadline.get(), entry.driver_connection
-    if _deadline.get() is not None:
+    checked_out[entry] = user.get(), current_deadline.get(), entry.driver_connection
+    if current_deadline.get() is not None:
         with _lock, suppress(RuntimeError):  # without a new thread, the attempt's timeout still ends the wait
             if _watchdog is None or not _watchdog.is_alive():  # a fork doesn't inherit threads
                 _watchdog = threading.Thread(target=_watch, name="rowlock-watchdog", daemon=True)

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.retention.sql import delete_held, hold, key_of, rows_of
-from rowlock.features.retention.sweep_lease import SweepLease, renew
+from rowlock.features.retention.sweep_lease import LEASE, SweepLease, renew
 from rowlock.features.retention.tables import ArchiveTarget, SweptTable
 from rowlock.store.database import Database
 from rowlock.store.dialects.time_columns import Key
@@ -48,12 +48,17 @@ def move(
         rows = rows_of(conn, db, subject, branch, held) if held else []
         if not rows:
             return Moved(0, 0)
+        if elsewhere and (limit := db.dialect.connector.limit_silence(int(LEASE.total_seconds()), local=True)):
+            conn.exec_driver_sql(limit)  # this transaction is idle during the copy
         try:
             taken = copy(conn, db, subject, rows) if elsewhere is None else elsewhere.run(copy, subject, rows)
         except DBAPIError as error:
             if elsewhere is None:
                 raise
             raise TargetFailed from error
+        finally:
+            if elsewhere and (restore := db.dialect.connector.restore_limits):
+                conn.exec_driver_sql(restore)
         gone = [key for key in (key_of(subject, row) for row in rows) if key not in taken]
         return Moved(delete_held(conn, db, subject, gone) if gone else 0, len(taken))
 

@@ -13,6 +13,7 @@ from typing import ClassVar
 from sqlalchemy import Connection, text
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated
+from rowlock.store.dialects.connector import SILENCE_S
 from rowlock.store.types import DialectContext
 
 MAX_WAIT_S = 60
@@ -106,7 +107,7 @@ class MySQLOnlineDdl(_ServerOnlineDdl):
     """Online DDL for MySQL and MariaDB. One second is MySQL's minimum `lock_wait_timeout`."""
 
     no_lock = ", LOCK=NONE"
-    settings = "SET SESSION lock_wait_timeout = 1"
+    settings = f"SET SESSION lock_wait_timeout = 1, SESSION wait_timeout = {SILENCE_S}"
     try_lock = "SELECT GET_LOCK(CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32)), 0)"
     sleep = "DO SLEEP(1)"
 

@@ -122,7 +122,7 @@ class LockSession(HandlerTransaction):
         to_write, refused = settlement, False
         for _ in range(TRIES):
             try:
-                with self._joined():
+                with self._joined(begins=True):
                     again = self.form.relock(self.sync, self.db, [self.records[settlement.id]], wait=wait)
                 if not again:
                     self.sync.rollback()
@@ -174,7 +174,7 @@ class LockSession(HandlerTransaction):
     def fail_exhausted(self, limit: int) -> list[MovedJob]:
         """Move at most `limit` records without attempts left to the dead letter, leaving no locks held."""
         self._require_same()
-        with self._joined():
+        with self._joined(begins=True):
             return self.form.fail_exhausted(self.sync, self.db, limit)
 
     # --- records that may crash their process --------------------------------------------------------------
@@ -292,8 +292,10 @@ class LockSession(HandlerTransaction):
             )
 
     @contextmanager
-    def _joined(self) -> Generator[None]:
+    def _joined(self, *, begins: bool = False) -> Generator[None]:
         """Make store functions in the block join the open transaction, instead of committing their own."""
+        if begins and self.db.pooler and not self.form.counted:  # there, a limit ends with its transaction
+            self._limit_silence(local=True)
         self.sync.info[JOINED] = True
         try:
             self.db.dialect.connector.after_begin(self.sync, self.db, own=False)

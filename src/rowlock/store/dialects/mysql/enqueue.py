@@ -15,7 +15,6 @@ from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.model.batched import batched
 from rowlock.store import direct
 from rowlock.store.dialects.base import DialectPart
-from rowlock.store.dialects.connector import SILENCE_S
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
@@ -27,6 +26,8 @@ MAX_VALUES = 500
 """Max values per IN list. MariaDB turns a longer list into a join, which may scan and lock the whole table."""
 BY_KEY = "FORCE INDEX (rowlock_job_active_key)"
 """Without this hint, the server scans a small table, and a locking read blocks on unrelated uncommitted rows."""
+KEY_LOCK_S = 60
+"""The idle limit of a session that locks keys for a caller, whose INSERT waits up to 50 s for a lock by default."""
 MAX_PROBES = 50
 """Max keys per statement in `find_recent`."""
 
@@ -192,8 +193,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         names = [server.database_lock(db.schema, f"key.{n}") for n in server.lock_numbers(job, keys)]
         wait = -(-db.wait_ms // 1000)
         release = "SET @rowlock_released = " + " + ".join(f"RELEASE_LOCK({name})" for name in names)
-        if not db.in_transaction(conn):  # a transaction has its limit already
-            conn.exec_driver_sql(f"SET {server.limit_wait(SILENCE_S)}")
+        if for_caller := not db.in_transaction(conn):  # a transaction has its limit already
+            conn.exec_driver_sql(f"SET {server.limit_wait(KEY_LOCK_S)}")
             release += f", {server.RESTORE_WAIT}"
         # AND stops at the first lock that times out.
         got = conn.exec_driver_sql("SELECT " + " AND ".join(f"GET_LOCK({name}, {wait})" for name in names)).scalar()
@@ -207,12 +208,16 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             yield
         except BaseException as error:
             # Don't wait for the server: closing releases the locks, too. A transaction may be on a caller's connection.
-            if not isinstance(error, Exception) or (not db.in_transaction(conn) and interrupt_in(error, conn.dialect)):
+            if not isinstance(error, Exception) or (for_caller and interrupt_in(error, conn.dialect)):
                 conn.invalidate(error)
             raise
         finally:
-            if not conn.invalidated:
-                conn.exec_driver_sql(release)
+            try:
+                if not conn.invalidated:
+                    conn.exec_driver_sql(release)
+            except DBAPIError as error:  # a lost session has no locks, and the caller's INSERT stands
+                if not (for_caller and error.connection_invalidated):
+                    raise
 
     def tables_id(self, conn: Connection, db: DialectContext) -> object:
         return db.schema or conn.exec_driver_sql("SELECT DATABASE()").scalar_one()
