@@ -4,6 +4,7 @@ The SDKs are imported inside the tests, because that takes seconds.
 """
 
 import enum
+import gc
 import importlib
 import sys
 from collections.abc import Callable, Iterator
@@ -20,7 +21,8 @@ from rowlock.testing import TestApp
 from support import pages
 from support.llm import Llm, completion, message, response, serving
 
-pytestmark = pytest.mark.rest
+# The SDKs leave the sockets of their clients to the garbage collector.
+pytestmark = [pytest.mark.rest, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 ASK = {"model": "m", "messages": [{"role": "user", "content": "hello"}]}
 VERDICT = '{"mood": "calm"}'
 TOOL_USE = {"type": "tool_use", "id": "t", "name": "refund", "input": {"order": 7}}
@@ -42,6 +44,7 @@ def llm(monkeypatch: pytest.MonkeyPatch) -> Iterator[Llm]:
             monkeypatch.setenv(f"{sdk}_API_KEY", "none")
         monkeypatch.setenv("OPENAI_MODEL", "m")
         yield server
+    gc.collect()  # here, where the warnings about the SDKs' sockets are ignored
 
 
 @pytest.fixture
