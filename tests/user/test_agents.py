@@ -68,8 +68,8 @@ def calls_of_sdks() -> dict[str, tuple[dict[str, Any], Any, dict[str, Any], Any]
     from openai.types.chat import ChatCompletion, ParsedChatCompletion
     from openai.types.responses import ParsedResponse, Response
 
-    openai, claude = OpenAI(), Anthropic()
-    chat, responses, messages = openai.chat.completions, openai.responses, claude.messages
+    openai, anthropic = OpenAI(), Anthropic()
+    chat, responses, messages = openai.chat.completions, openai.responses, anthropic.messages
     short, prompt = ASK | {"max_tokens": 9}, {"model": "m", "input": "hello"}
     odd = completion("hi", 7, finish_reason="eos") | {"id": None, "created": 1.5}
     vectors = {"object": "list", "model": "m", "data": [{"object": "embedding", "index": 0, "embedding": [0.5]}]}
@@ -92,7 +92,7 @@ def calls_of_sdks() -> dict[str, tuple[dict[str, Any], Any, dict[str, Any], Any]
         "embeddings": (vectors, openai.embeddings.create, prompt, CreateEmbeddingResponse),
         "messages": (message("hi", TOOL_USE), messages.create, short, Message),
         "a new kind of block": (message("hi", {"type": "song", "key": "C"}), messages.create, short, Message),
-        "beta": (message("hi", TOOL_USE), claude.beta.messages.create, short, Any),
+        "beta": (message("hi", TOOL_USE), anthropic.beta.messages.create, short, Any),
         "messages.parse": (
             message(VERDICT),
             messages.parse,
