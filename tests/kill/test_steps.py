@@ -102,7 +102,7 @@ def test_a_handler_process_publishes_continues_and_names_its_step(
     assert len(kit.effects("work")) == 3
 
 
-@pytest.mark.databases("sqlite", reason="U19: test_steps_cleanup.py runs the same statements on the servers")
+@pytest.mark.databases("sqlite", reason="U20: test_compensations.py runs the same statements on the servers")
 @pytest.mark.parametrize(
     ("executor", "how"), [("thread", "kill"), ("process", "exit"), ("process", "cancel"), ("process", "timeout")]
 )
@@ -145,7 +145,9 @@ def test_a_job_compensates_after_its_only_attempt(
 
 
 @pytest.mark.parametrize("executor", ["thread", "process"])
-def test_compensations_go_on_in_order_after_a_kill(kill_kit: Callable[..., KillKit], executor: str) -> None:
+def test_compensations_go_on_in_order_after_a_kill(
+    kill_kit: Callable[..., KillKit], dialect: str, executor: str
+) -> None:
     # contract: U20
     kit = kill_kit(
         f"""
@@ -174,4 +176,4 @@ def test_compensations_go_on_in_order_after_a_kill(kill_kit: Callable[..., KillK
     kit.start()
     wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
     assert [len(kit.effects(each)) for each in ("handler", "refund", "release")] == [1, 1, 1]
-    assert (jobs.get(id).state, jobs.get(id).error_class) == ("dead", "builtins.ValueError")
+    assert (jobs.get(id).state, jobs.get(id).error_class) == ("dead", "ValueError")
