@@ -77,7 +77,8 @@ async def test_the_frequent_statements_skip_sqlalchemys_execution(
     assert await db.arun(settle, [success(*second[:2])]) == ["settled"]
     assert db.run(renew, [third]).renewed == {third.id}
     await db.aclose()
-    assert executed == []
+    once = "SET SESSION wait_timeout"  # MySQL gets this before a connection's first transaction
+    assert [each for each in executed if not each.startswith(once)] == []
 
 
 def test_a_callers_connection_and_a_listener_get_sqlalchemy(

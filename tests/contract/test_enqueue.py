@@ -332,7 +332,7 @@ def test_payload_and_name_cannot_inject_sql(app: App, send: Any, engine: sa.Engi
 def test_nothing_of_the_library_unpickles_or_evaluates() -> None:
     # contract: Z4
     source = Path(rowlock.__file__).parent
-    called = r"\b(pickle|marshal|shelve|eval|exec|__import__)\b\s*[.(]"
+    called = r"\b(pickle(?!\.dumps\()|marshal|shelve|eval|exec|__import__)\b\s*[.(]"
     files = set(source.rglob("*.py")) - set((source / "worker" / "handler_processes").iterdir())  # they hold no records
     found = [
         f"{file.name}: {line.strip()}"

@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
+from rowlock.types import Reason
 from support.databases import Database
 from support.live import Live
 from support.waiting import wait_until_async
@@ -49,7 +50,7 @@ async def test_the_session_is_named(  # contract: O8
         async with live.worker():
             await wait_until_async(lambda: problems() == [("held_by_session", job.id)], what=lambda: str(problems()))
             why = live.app.jobs.explain(job.id)
-            assert (why.reason, why.facts["holds"]) == ("held_by_session", holds.rsplit(maxsplit=1)[-1])
+            assert (why.reason, why.facts["holds"]) == (Reason.HELD_BY_SESSION, holds.rsplit(maxsplit=1)[-1])
             assert why.facts["session"] == session
             other.rollback()
             assert (await live.ended(job)).state == "succeeded"

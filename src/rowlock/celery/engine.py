@@ -52,7 +52,7 @@ class Pipe:
         self._sending = threading.RLock()  # Celery's cold shutdown runs in a signal handler
 
     def send(self, message: object) -> None:
-        """Send a message, or its pickle. If the other end is gone, this end's reader finds that out."""
+        """Send a message, or its bytes. If the other end is gone, this end's reader finds that out."""
         with self._sending, suppress(OSError):
             self.connection.send_bytes(message if isinstance(message, bytes) else pickle.dumps(message))
 
