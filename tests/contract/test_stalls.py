@@ -47,6 +47,7 @@ LARGE = 3_000_000
 SIZES = pytest.mark.parametrize("size", [100, LARGE], ids=["small", "large"])
 TIMEOUT_S = 0.5
 """The query timeout during a stall. Set it only then: a slow claim that times out keeps its jobs for a whole lease."""
+RESEND_S = 0.5
 SETTINGS = {"job": {"payload_max": 2 * LARGE}}
 ASYNC = [("postgresql", "asyncpg"), ("postgresql", "psycopg_async"), ("mariadb", "asyncmy"), ("mysql", "asyncmy")]
 SYNC = [("postgresql", "psycopg"), ("mariadb", "pymysql"), ("mysql", "pymysql")]
@@ -153,16 +154,22 @@ def interrupted(proxy: Proxy, kind: type[BaseException], at: str, *, resumes: bo
 
     def interrupt(signum: int, frame: object) -> None:
         del signum, frame
-        raise kind("timed out")
+        if not raised:
+            raised.append(True)
+            raise kind("timed out")
 
     def send() -> None:
         proxy.cut.wait()
-        signal.pthread_kill(main, signal.SIGUSR1)
-        if resumes or not ended.wait(BOUND):
-            late.append(not resumes)
-            proxy.resume()
+        # If a signal arrives just before a thread begins to wait, Python runs its handler only after that wait.
+        for _ in range(round(BOUND / RESEND_S)):
+            signal.pthread_kill(main, signal.SIGUSR1)
+            if resumes or ended.wait(RESEND_S):
+                break
+        else:
+            late.append(True)
+        proxy.resume()
 
-    main, ended, late = threading.get_ident(), threading.Event(), list[bool]()
+    main, ended, raised, late = threading.get_ident(), threading.Event(), list[bool](), list[bool]()
     before, sender = signal.signal(signal.SIGUSR1, interrupt), threading.Thread(target=send)
     proxy.stall(at.encode())
     sender.start()
