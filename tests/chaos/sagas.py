@@ -107,7 +107,9 @@ class _Attempt:
         try:
             if action == "hold":
                 self._hold()
-                await asyncio.Event().wait()
+                while not self.ctx.stopping:
+                    await asyncio.sleep(0.05)
+                await asyncio.sleep(LINGER)
         except asyncio.CancelledError:
             await asyncio.sleep(LINGER)
             raise

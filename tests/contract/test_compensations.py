@@ -25,7 +25,7 @@ from rowlock.worker.attempts import attempt
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.process.endpoint.backlog import Backlog
 from support.databases import Database
-from support.live import Live, time_out
+from support.live import Live, hang_until_timeout, time_out
 from support.shop import Shop, only_logic, open_shop
 from support.waiting import Signals, wait_until_async
 
@@ -315,6 +315,33 @@ def test_a_step_on_another_thread_ends_before_its_compensation(sagas: Sagas, how
 
     id = sagas.shop.job()(pool if how == "pool" else to_thread).enqueue().id
     assert (sagas.end(id)[2], sagas.calls) == ("done", ["charge", "refund"])
+
+
+@only_logic
+@pytest.mark.rest
+@pytest.mark.parametrize("how", ["ends late", "times out"])
+def test_only_its_timeout_interrupts_a_cancelled_saga(sagas: Sagas, how: str) -> None:  # contract: U20
+    compensated = threading.Event()
+
+    async def charge() -> None:
+        sagas.jobs.cancel(id)
+        sagas.t.advance(1)
+        await (hang_until_timeout() if how == "times out" else asyncio.to_thread(compensated.wait, 7))
+        sagas.calls.append("charge")
+
+    @sagas.shop.job()
+    def refund() -> None:
+        sagas.calls.append("refund")
+        compensated.set()
+
+    @sagas.shop.job()
+    async def order(ctx: Context) -> None:
+        await ctx.aadd_compensation("refund", refund.prepare())
+        await ctx.astep("charge", charge)
+        await ctx.astep("ship", sagas.calls.append, "ship")
+
+    id = order.enqueue().id
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, ["refund"] if how == "times out" else ["charge", "refund"])
 
 
 # --- dropping -------------------------------------------------------------------------------------------------------

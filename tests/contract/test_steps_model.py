@@ -22,7 +22,6 @@ from hypothesis import strategies as st
 from rowlock import Context, Dead, Retry, Signal, Snooze
 from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
-from rowlock.worker.attempts import attempt
 from support.live import hang_until_timeout
 from support.shop import Shop, only_logic, open_shop
 
@@ -113,9 +112,9 @@ class Interpreter:
         if behaviour == "cancel":
             self.shop.t.jobs.cancel(self.ctx.id)
             self.shop.t.advance(0.001)
-        if behaviour == "deadline":
+        if behaviour in {"deadline", "cancel"}:
             await hang_until_timeout()
-        if behaviour in {"hang", "cancel"}:
+        if behaviour == "hang":
             await asyncio.Event().wait()
         if behaviour == "dead":
             raise Dead("no")
@@ -256,7 +255,6 @@ def test_a_handler_takes_the_same_branches_wherever_it_is_interrupted(
     workflows = Workflows(shop)
     finish = workflows.finish
     monkeypatch.setattr(sql, "save", workflows.save)
-    monkeypatch.setattr(attempt, "STEP_GRACE_S", 0)
 
     @settings(
         max_examples=int(os.environ.get("ROWLOCK_TEST_PROGRAMS", "8")),

@@ -49,8 +49,6 @@ from rowlock.worker.monitoring import outage
 from rowlock.worker.resources import WorkerResources
 from rowlock.worker.threads import RETRY_S, Work
 
-STEP_GRACE_S = 5.0
-"""How long a cancelled job that may not end can go on with its step. An interrupted call could take effect later."""
 _state_lock = threading.RLock()
 """Makes transitions atomic. The event loop, the handler's thread and the lease renewer all trigger them."""
 
@@ -382,10 +380,9 @@ class Attempt:
         """Stop the handler after a cancel request. A handler that is already stopping isn't interrupted again."""
         self.cancelled = True
         if self.stop is None and not self.closed and self.ended is None:
-            if Fact.MAY_NOT_END in self.facts:
+            if Fact.MAY_NOT_END in self.facts:  # an interrupted call could take effect after it has been undone
                 self.stop = StopReason.CANCELLED
                 self.show_stop(self.stop)
-                self.owner.resources.loop.call_later(STEP_GRACE_S, self.request_stop, self.stop)
             else:
                 self.request_stop(StopReason.CANCELLED)
         if self.overran and self._ends_at_once(Cancelled()):
