@@ -15,6 +15,7 @@ from rowlock import App, JobGroup
 from rowlock.errors import EnqueueValueError, TransactionConflict, UnsupportedDatabase
 from rowlock.store.admin import records
 from rowlock.store.dialects.mysql import server
+from rowlock.store.jobs import insert
 from rowlock.store.types import Clock, NewJob
 from support.databases import Database
 from support.jobtable import statements
@@ -258,6 +259,24 @@ def test_ids_are_correct_in_autocommit_mode(app: App, send: Any, engine: sa.Engi
         assert [payload(app, answer.id) for answer in answers] == [
             f'{{"input":{{"text":"{n}"}}}}'.encode() for n in range(5)
         ]
+
+
+def test_many_jobs_are_atomic_in_autocommit_mode(
+    app: App, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: E2
+    monkeypatch.setattr(insert, "CHUNK", 2)
+    dialect = type(app.databases["default"].dialect.enqueue)
+    real = dialect.insert
+
+    def fail_second(self: Any, conn: sa.Connection, db: Any, rows: Any) -> Any:
+        if len(rows) == 1:
+            raise ZeroDivisionError
+        return real(self, conn, db, rows)
+
+    monkeypatch.setattr(dialect, "insert", fail_second)
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn, pytest.raises(ZeroDivisionError):
+        send.enqueue_many([Text(str(n)) for n in range(3)], connection=conn)
+    assert not app.jobs.list().items
 
 
 def test_the_applications_engine_is_not_modified(app_factory: AppFactory, database: Database) -> None:

@@ -57,7 +57,8 @@ def enqueue(
 
     first = next(iter(insertions.values()))
     # An autocommit connection can't make several statements atomic, so use Rowlock's own.
-    if caller is None or ((several or first.windowed) and (yield Step(db.dialect.enqueue.is_autocommit))):
+    has_more_statements = several or first.windowed or len(next(iter(requests.values()))) > 1
+    if caller is None or (has_more_statements and (yield Step(db.dialect.enqueue.is_autocommit))):
         yield Step(write_together if several else first.write_alone, On.OWN)
     else:
         if extra:

@@ -59,12 +59,7 @@ class SQLiteEnqueue(EnqueueHooks):
             return [Inserted(made.nonce, made.id) for made in direct.execute(conn, statement, params[0]).rows]
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
         conn.exec_driver_sql(statement, params)
-        if rows[0].key is None and getattr(conn.connection.dbapi_connection, "in_transaction", False):
-            last = conn.exec_driver_sql("SELECT last_insert_rowid()").scalar_one()
-            first = last - len(rows) + 1  # with a single writer, the ids are consecutive
-            return [Inserted(row.nonce, first + n) for n, row in enumerate(rows)]
-        # In autocommit mode, another process's rows may be interleaved with these.
-        mine = {row.nonce for row in rows}
+        mine = {row.nonce for row in rows}  # another process may have written before the first of these
         made_rows = conn.exec_driver_sql("SELECT nonce, id FROM rowlock_job WHERE id > ?", (before,))
         return [Inserted(row.nonce, row.id) for row in made_rows if row.nonce in mine]
 
