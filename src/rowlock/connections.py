@@ -155,8 +155,8 @@ def sync_connection(given: Any, *, who: str) -> Connection:
     """
     if isinstance(given, _ASYNC):
         raise ConnectionTypeError(
-            f"{who}: the connection that was passed or bound is an {type(given).__name__}, which only coroutines can "
-            f"use. Use await .aenqueue(…) instead. {_ACCEPTED}"
+            f"{who}: the connection that was passed or bound is async, so only coroutines can "
+            f"use it. Use await .aenqueue(…) instead. {_ACCEPTED}"
         )
     if not isinstance(given, _SYNC):
         raise _refused(given, who)
@@ -174,7 +174,7 @@ async def async_connection(given: Any, *, who: str) -> AsyncConnection:
     """Return the AsyncConnection behind an async session or connection. Raises ConnectionTypeError."""
     if isinstance(given, _SYNC):
         raise ConnectionTypeError(
-            f"{who}: the connection that was passed or bound is a {type(given).__name__}, which would block the event "
+            f"{who}: the connection that was passed or bound is sync, so it would block the event "
             f"loop. Call .enqueue(…) instead. {_ACCEPTED}"
         )
     if not isinstance(given, _ASYNC):

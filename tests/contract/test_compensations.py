@@ -317,31 +317,44 @@ def test_a_step_on_another_thread_ends_before_its_compensation(sagas: Sagas, how
     assert (sagas.end(id)[2], sagas.calls) == ("done", ["charge", "refund"])
 
 
-@only_logic
-@pytest.mark.rest
-@pytest.mark.parametrize("how", ["ends late", "times out"])
-def test_only_its_timeout_interrupts_a_cancelled_saga(sagas: Sagas, how: str) -> None:  # contract: U20
-    compensated = threading.Event()
+@pytest.mark.core
+@pytest.mark.parametrize("depth", [2, 1, 0])
+@pytest.mark.parametrize("how", ["step ends", "times out", "forced"])
+async def test_only_a_timeout_or_force_interrupts_a_cancelled_saga(
+    app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture, depth: int, how: str
+) -> None:  # contract: U20
+    live, signals, calls = Live(app_factory, database), Signals(), list[str]()
 
-    async def charge() -> None:
-        sagas.jobs.cancel(id)
-        sagas.t.advance(1)
-        await (hang_until_timeout() if how == "times out" else asyncio.to_thread(compensated.wait, 7))
-        sagas.calls.append("charge")
+    async def charge(ctx: Context) -> None:
+        signals["begun"].set()
+        await wait_until_async(lambda: ctx.stopping)
+        signals["cancelled"].set()
+        await (hang_until_timeout() if how == "times out" else signals["end"].wait_async())
+        calls.append("charge")
 
-    @sagas.shop.job()
+    @live.jobs.job(name="refund", max_attempts=1, timeout=60)
     def refund() -> None:
-        sagas.calls.append("refund")
-        compensated.set()
+        calls.append("refund")
 
-    @sagas.shop.job()
-    async def order(ctx: Context) -> None:
-        await ctx.aadd_compensation("refund", refund.prepare())
-        await ctx.astep("charge", charge)
-        await ctx.astep("ship", sagas.calls.append, "ship")
+    @live.jobs.job(name="order", max_attempts=1, timeout=60)
+    async def order(ctx: Context, level: int) -> None:
+        if level == 0:
+            await ctx.aadd_compensation("refund", refund.prepare())
+        await (ctx.astep("charge", charge, ctx) if level == depth else ctx.achild("next", order.prepare(level + 1)))
+        await ctx.astep("ship", calls.append, "ship")
 
-    id = order.enqueue().id
-    assert (sagas.end(id), sagas.calls) == (CANCELLED, ["refund"] if how == "times out" else ["charge", "refund"])
+    async with live.worker():
+        job = order.enqueue(0)
+        await signals["begun"].wait_async()
+        await live.app.jobs.acancel(job.id)
+        await signals["cancelled"].wait_async()
+        if how == "forced":
+            await live.app.jobs.acancel(job.id, force=True)
+        else:
+            signals["end"].set()
+        await wait_until_async(lambda: {each.state for each in live.app.jobs.list(job="order").items} == {"cancelled"})
+    assert calls == {"step ends": ["charge", "refund"], "times out": ["refund"], "forced": []}[how]
+    assert any("had to be interrupted" in each.message for each in caplog.records) == (how == "times out")
 
 
 # --- dropping -------------------------------------------------------------------------------------------------------

@@ -603,7 +603,7 @@ def test_sync_and_async_connections_are_not_interchangeable(news: News) -> None:
     async def scenario() -> None:
         async with AsyncSession() as async_session:
             with Session(news.engine) as session:
-                with pytest.raises(ConnectionTypeError, match=r"AsyncSession, which only coroutines.*await \.aenqueue"):
+                with pytest.raises(ConnectionTypeError, match=r"only coroutines.*await \.aenqueue"):
                     news.publish.using(async_session).enqueue(Publish(1))  # pyright: ignore[reportArgumentType]
                 with pytest.raises(ConnectionTypeError, match=r"a Session, which would block.*Call \.enqueue"):
                     await news.publish.using(session).aenqueue(Publish(1))  # pyright: ignore[reportArgumentType]

@@ -203,7 +203,8 @@ class Context:
     def stop_reason(self) -> StopReason | None:
         """Why the handler has to stop; None while it may go on. An async handler is cancelled after this is set.
 
-        A shutdown first sets `stopping`. It sets the reason when the grace period is over.
+        A shutdown first sets `stopping`. It sets the reason when the grace period is over. The cancel of a saga
+        sets both, but interrupts nothing.
         """
         return self._stop_reason
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from datetime import datetime, timedelta
+from functools import partial
 from typing import NamedTuple, cast
 
 from rowlock.features.queue_tables.handler import RowRegistry
@@ -17,6 +18,7 @@ from rowlock.model.context import Context, StopReason
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import handler_traceback
 from rowlock.store.jobs.cancel_requests import cancel_requested
+from rowlock.store.jobs.endings import may_be_undone
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
 from rowlock.testing.clock import FrozenClock
@@ -111,13 +113,15 @@ class RunningAttempts:
 def _poll_cancel(attempt: Attempt) -> None:
     """Cancel the attempt if its job has a cancel request. Rows of queue tables can't be cancelled."""
     slots = cast("Slots", attempt.owner)
-    if isinstance(slots.registry, RowRegistry) or attempt.cancelled or not slots.db.run(cancel_requested, [attempt.id]):
+    if isinstance(slots.registry, RowRegistry) or not attempt.awaits_cancel:
         return
-    resources = slots.resources
-    if attempt.task is None or threading.get_ident() == resources.thread:
-        attempt.cancel()
+    if not slots.db.run(cancel_requested, [attempt.id]):
+        return
+    cancel = partial(attempt.cancel, may_be_undone=bool(slots.db.run(may_be_undone, [attempt.id])))
+    if attempt.task is None or threading.get_ident() == slots.resources.thread:
+        cancel()
     else:
-        resources.threads.call(attempt.cancel)
+        slots.resources.threads.call(cancel)
 
 
 def _time_out(attempt: Attempt) -> None:

@@ -79,7 +79,7 @@ class Driver(Borrowed):
                 self.driver_connection.close()
 
     def _fetch(self, cursor: Any, *statement: Any, **attributes: Any) -> Rows:
-        """Run a statement on a DBAPI cursor, while the connection has these attributes."""
+        """Run a statement on a DBAPI cursor. Set these attributes of the connection for it, and restore them."""
         raw = self.driver_connection
         before = {name: getattr(raw, name) for name in attributes}
         try:

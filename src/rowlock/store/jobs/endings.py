@@ -52,6 +52,31 @@ def may_not_end(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[i
     return found
 
 
+def may_be_undone(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
+    """Return those of the jobs that may not end, or that have such an ancestor. Takes no lock."""
+    found: set[int] = set()
+    seen = level = {(id, id) for id in ids}  # pairs of a job, and itself or an ancestor
+    while level:
+        owing = may_not_end(conn, db, {above for _, above in level})
+        found |= {id for id, above in level if above in owing}
+        parents = _parents(conn, db, {above for id, above in level if id not in found})
+        level = {(id, parent) for id, above in level for parent in parents.get(above, ())} - seen
+        seen = seen | level
+    return found
+
+
+def _parents(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, list[int]]:
+    parents: dict[int, list[int]] = {}
+    for part in batched(sorted(ids), db.dialect.max_batch):
+        statement = (
+            "SELECT m.job_id, b.parent FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch"
+            f" WHERE m.job_id {db.dialect.in_ids(part)} AND b.parent IS NOT NULL"
+        )
+        for row in fetch(conn, uncached(statement)):
+            parents.setdefault(row.job_id, []).append(row.parent)
+    return parents
+
+
 def uncompensated(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
     """Return the number of dead or blocked jobs that may not end, and the id of the oldest."""
     statement = f"SELECT count(*), min(id) FROM rowlock_job WHERE {MAY_NOT_END} AND state IN ('dead', 'blocked')"

@@ -110,6 +110,8 @@ class Attempt:
     _arguments: tuple[Any, ...]
     _remote: Callable[[Attempt], Awaitable[Any]] | None = None
     _on_stop: Callable[[StopReason | None], None] | None = None
+    _is_spared = False
+    """Whether the job was cancelled, but its handler wasn't interrupted."""
     _stray: BaseException | None = None
     """SystemExit or KeyboardInterrupt from a task that the handler started."""
     _thread: threading.Thread | None = None
@@ -355,6 +357,9 @@ class Attempt:
         """Set the stop reason, and cancel an async handler. Only `LOST` overrides an earlier reason."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
+        if self._is_spared and reason is not StopReason.CANCELLED:
+            reports.log_interrupted(self.owner.db, self.record, reason)
+        self._is_spared = False
         self.show_stop(self.stop)
         if self.task is not None and self.begun is not None and self.ended is None:
             self.task.cancel()
@@ -376,12 +381,21 @@ class Attempt:
         finally:
             self._on_stop = None
 
-    def cancel(self) -> None:
-        """Stop the handler after a cancel request. A handler that is already stopping isn't interrupted again."""
+    @property
+    def awaits_cancel(self) -> bool:
+        """Whether `cancel` could change anything. A forced cancel can follow one that has spared the handler."""
+        return (self._is_spared or not self.cancelled) and not self.closed and self.ended is None
+
+    def cancel(self, *, may_be_undone: bool) -> None:
+        """Stop the handler after a cancel request. A handler that is already stopping isn't interrupted again.
+
+        If its work may be undone, it is only asked to stop, because an interrupted call could take effect after that.
+        """
+        is_saving = not self.cancelled and Fact.MAY_NOT_END in self.facts  # the caller may have read too early
         self.cancelled = True
-        if self.stop is None and not self.closed and self.ended is None:
-            if Fact.MAY_NOT_END in self.facts:  # an interrupted call could take effect after it has been undone
-                self.stop = StopReason.CANCELLED
+        if (self.stop is None or self._is_spared) and not self.closed and self.ended is None:
+            if may_be_undone or is_saving:
+                self.stop, self._is_spared = StopReason.CANCELLED, True
                 self.show_stop(self.stop)
             else:
                 self.request_stop(StopReason.CANCELLED)

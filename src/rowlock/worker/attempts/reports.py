@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from rowlock.databases import current_schema
-from rowlock.model.context import Context
+from rowlock.model.context import Context, StopReason
 from rowlock.model.error_text import handler_traceback
 from rowlock.model.log_labels import job_fields, job_label, noun
 from rowlock.store.database import Database
@@ -91,6 +91,17 @@ def log_dropped(db: Database, record: Claimed, seconds: float, *, lost: bool) ->
         record.attempt,
         seconds,
         "the attempt no longer held its claim" if lost else "the attempt had already timed out",
+        extra=_fields(db, record),
+    )
+
+
+def log_interrupted(db: Database, record: Claimed, reason: StopReason) -> None:
+    """Log that a cancelled job is interrupted, although its work may be undone next."""
+    log.warning(
+        "%s was cancelled, but its handler had to be interrupted (%s). Check that no call of it takes effect after "
+        "its compensation",
+        job_label(record.id, record.job, db.name, record.is_row),
+        reason,
         extra=_fields(db, record),
     )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from rowlock.model.batched import batched
 from rowlock.store.database import Database
 from rowlock.store.jobs.cancel_requests import any_request, cancel_requested
+from rowlock.store.jobs.endings import may_be_undone
 from rowlock.store.probes import Probe
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
@@ -33,13 +34,11 @@ class Canceller(Service):
     async def work(self) -> float:
         """Cancel the running attempts that have a cancel request."""
         # Capture the attempts before the query. Afterwards, the id may belong to a new attempt that wasn't cancelled.
-        attempts = {
-            attempt.id: attempt
-            for attempt in snapshot(self._held)
-            if not (attempt.cancelled or attempt.closed) and attempt.ended is None
-        }
+        attempts = {attempt.id: attempt for attempt in snapshot(self._held) if attempt.awaits_cancel}
         ids, max_batch = list(attempts), self.db.dialect.max_batch
         for part in batched(ids, max_batch):
-            for id_ in await self.query(self.db.aread(cancel_requested, part)):
-                attempts[id_].cancel()
+            if requested := await self.query(self.db.aread(cancel_requested, part)):
+                undone = await self.query(self.db.aread(may_be_undone, requested))
+                for id_ in requested:
+                    attempts[id_].cancel(may_be_undone=id_ in undone)
         return self._poll_s
