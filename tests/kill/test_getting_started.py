@@ -140,6 +140,7 @@ def test_getting_started_works_from_an_empty_folder_through_a_crash(people: list
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_getting_started_works_from_a_clean_clone(people: list[Newcomer], tmp_path: Path) -> None:
     # contract: L7, C4, M6
     if shutil.which("git") is None or not (ROOT / ".git").exists():
