@@ -141,11 +141,14 @@ def borrowing(given: object) -> Generator[Any]:
     if isinstance(given, Session | Connection | None) or (driver := driver_of(given)) is None:
         yield given
         return
+    borrowed = driver(given)
     try:
-        yield driver(given).borrow()
+        yield borrowed.borrow()
     except DBAPIError as error:
         orig: Any = error.orig
         raise (orig.__cause__ if type(orig).__module__.startswith("sqlalchemy.") else orig) from None
+    # SQLAlchemy's objects form cycles. They would keep a connection that the caller drops, and its transaction, open.
+    borrowed.driver_connection = None
 
 
 def sync_connection(given: Any, *, who: str) -> Connection:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import json
 import os
 import sqlite3
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime, timedelta
@@ -27,6 +29,7 @@ from rowlock import App, JobGroup, Signal
 from rowlock.errors import ConnectionTypeError, EnqueueBusy, TransactionConflict, WrongDatabase
 from support.databases import Database, SQLite, make_database
 from support.pooler import found, pooled
+from support.urls import plain
 from support.waiting import wait_until_async
 
 pytestmark = pytest.mark.rest
@@ -325,6 +328,20 @@ async def test_errors_are_rowlocks_or_the_drivers_own(send: Any, caller: Any) ->
         assert (await own.enqueue(send)).created
     with pytest.raises((psycopg.Error, psycopg2.Error, asyncpg.InterfaceError), match=r"closed|released"):
         await own.enqueue(send)
+
+
+@pytest.mark.databases("postgresql", reason="E2: all drivers are borrowed alike")
+def test_an_enqueue_keeps_no_reference_to_the_connection(app: App, send: Any, database: Database) -> None:
+    # contract: E2
+    gc.disable()
+    try:
+        with psycopg.connect(plain(database.parsed)) as conn:
+            send.using(conn, key="key").enqueue(TEXT)
+        reference = weakref.ref(conn)
+        del conn
+        assert reference() is None
+    finally:
+        gc.enable()
 
 
 @drivers(sqlite=["sqlite3"], postgresql=["psycopg", "psycopg-async", "asyncpg-pool"])

@@ -200,8 +200,11 @@ class _Asyncpg(Driver):
 
     def __init__(self, raw: Any) -> None:
         self.autocommit = not raw.is_in_transaction()  # a pool's proxy raises if it was released
-        self._connection = getattr(raw, "_con", raw)  # SQLAlchemy's dialect reads this name
-        super().__init__(self._connection)
+        super().__init__(getattr(raw, "_con", raw))
+
+    @property
+    def _connection(self) -> Any:  # SQLAlchemy's dialect reads this name
+        return self.driver_connection
 
     def run(self, sql: str, params: Any = ()) -> Rows:
         raw, asyncpg = self.driver_connection, import_module("asyncpg")
