@@ -59,6 +59,7 @@ plugins:
 nav:
   - Home: index.md
   - Getting started: getting-started.md
+  - How do I…?: how-to.md
   - FAQ: faq.md
   - Glossary: glossary.md
   - Set up:
