@@ -5,11 +5,13 @@
 
 const LOAD = 0, READY = 1, QUERY = 2, RESULT = 3; // the theme's messages
 const MAX_HITS = 20;
-const SATURATION = 3; // BM25's k1
-const RARITY = 0.3; // the exponent of its IDF. In so few pages, the rarest words of a question are seldom its subject
+const SATURATION = 5; // BM25's k1
+const RARITY = 0.5; // the exponent of its IDF. In so few pages, the rarest words of a question are seldom its subject
 // `links` has the texts of all links to a section. They describe it in other words than its own.
+// `tasks` has those of the page "How do I…?", which are as telling as a heading.
 const FIELDS = {
   title: { weight: 4, byLength: 0.4 },
+  tasks: { weight: 4, byLength: 0.4 },
   links: { weight: 1.5, byLength: 0.4 },
   page: { weight: 1.5, byLength: 0.2 },
   prose: { weight: 1, byLength: 0.9 },
@@ -17,27 +19,32 @@ const FIELDS = {
 };
 // Factors for a score.
 const PAIR = 0.25; // two words in the query's order
-const IN_HEADING = 0.6; // a word that is in a section's heading, but in no page's title
-const INCIDENTAL = 0.45; // a word that is in neither
+const WEAK = 0.5; // one of WEAK_WORDS
 const GUESS = 0.5; // a completed or corrected word
-const WHOLE_PAGE = 0.6; // the match of the section's page
+const WHOLE_PAGE = 0.4; // the match of the section's page
 const SAME_PAGE = 0.9; // each further hit of a page
+const BACKGROUND = 0.75; // a page of these parts of the menu. It mentions many subjects that a guide explains
+const BACKGROUND_PARTS = ["Switch to Rowlock", "Is it for me?", "SQL tables"];
 
 const STOP_WORDS = new Set(
-  `a about above actually all also am an and any anyone anything are as at be because been being best but by can cannot could
-  did do does doing done ever exactly for from get gets getting got had has have having he hello help here hi how i if in into is it
-  its just know like may me might my need of on or our please possibility possible question really she should so some someone
-  something such than thanks that the their them then there these they thing this those to too us use used using very want was way
-  ways we were what when where whether which who why will with would you your`.split(/\s+/),
+  `a ability able about above actually all allow also am an and any anyone anything are as at be because been being best better but
+  by can cannot could currently did do does doing done easy ever exactly feature for from get gets getting got had has have having
+  he hello help here hi how i if implement in into is it its just know like may me might my need of on or our please possibility
+  possible question really she should so some someone something such support than thanks that the their them then there these they
+  thing this those to too unable us use used using very want was way ways we were what when where whether which who why will with
+  would you your`.split(/\s+/),
 );
+// Questions on every subject have these words.
+const WEAK_WORDS = "add call create execute execution function job make method new process queue run set work worker".split(" ");
 const ENDINGS = [
   [/ies$|ied$/, "y"],
   [/([^su])s$/, "$1"],
   [/(...)(?:ally|ly)$/, "$1"],
   [/(.*[aeiouy].*..|.*[aeiouy].)(?:ing|ed)$/, "$1"],
   [/(...)(?:ization|isation|ize|ise|iz)$/, "$1"],
-  [/(....)(?:ation|ate|at|ment|ion|ency|ence|ent|able|ability)$/, "$1"],
+  [/(....)(?:ation|ate|at|ment|ion|ency|ence|enc|ential|ent|able|ability)$/, "$1"],
   [/(......)er$/, "$1"],
+  [/(....)(?:ure|(?<=it)y)$/, "$1"],
   [/(...)e$/, "$1"],
   [/(..)([^aeiou])\2$/, "$1$2"],
 ];
@@ -49,6 +56,8 @@ function stem(word) {
   if (!stems.has(word)) stems.set(word, ENDINGS.reduce((rest, [ending, left]) => rest.replace(ending, left), word));
   return stems.get(word);
 }
+
+const WEAK_TERMS = new Set(WEAK_WORDS.map(stem));
 
 // Returns the words of a text with their positions. "SoftTimeout" also gives "soft" and "timeout".
 function wordsOf(text) {
@@ -114,8 +123,9 @@ class Search {
     const addresses = sections.map(({ location }) => location.split("#")[0]);
     const pages = [...new Set(addresses)];
     this.pageOf = addresses.map((address) => pages.indexOf(address));
-    const documents = sections.map(({ title, text, links = "", path }, id) => ({
+    const documents = sections.map(({ title, text, tasks = "", links = "", path }, id) => ({
       title,
+      tasks,
       links,
       page: `${path.at(-1)} ${sections[addresses.indexOf(addresses[id])].title}`,
       prose: text.replace(/<pre>.*?<\/pre>/gs, " "),
@@ -129,11 +139,8 @@ class Search {
         return { ...joined(parts), page: parts[0].page };
       }),
     );
-    const all = joined(documents);
-    const vocabulary = (text) => telling(wordsOf(withoutTags(text)));
-    const termsIn = (text, factor) => vocabulary(text).map(({ term }) => [term, factor]);
-    this.topics = new Map([...termsIn(all.title, IN_HEADING), ...termsIn(all.page, 1)]);
-    this.words = new Map(vocabulary(Object.values(all).join(" ")).map(({ word, term }) => [word, term]));
+    const all = Object.values(joined(documents)).join(" ");
+    this.words = new Map(telling(wordsOf(withoutTags(all))).map(({ word, term }) => [word, term]));
   }
 
   // Returns the terms of a query with their weights.
@@ -141,7 +148,7 @@ class Search {
     const all = wordsOf(query);
     const words = telling(all).length ? telling(all) : all;
     const wanted = new Map(pairsOf(words.map(({ term }) => term)).map((pair) => [pair, PAIR]));
-    const add = (term, factor) => wanted.set(term, Math.max(wanted.get(term) ?? 0, factor * (this.topics.get(term) ?? INCIDENTAL)));
+    const add = (term, factor) => wanted.set(term, Math.max(wanted.get(term) ?? 0, factor * (WEAK_TERMS.has(term) ? WEAK : 1)));
     for (const { word, term, end } of words) {
       if (this.bySection.frequencies.has(term)) {
         add(term, 1);
@@ -152,6 +159,9 @@ class Search {
         if ((isUnfinished && known.startsWith(word)) || (word.length > 4 && isTypoOf(word, known))) add(itsTerm, GUESS);
       }
     }
+    // "time zone" also means "timezone", and "re-run" means "rerun".
+    const compounds = all.slice(1).map(({ word }, n) => stem(all[n].word + word));
+    for (const term of compounds) if (this.bySection.frequencies.has(term)) add(term, 1);
     return wanted;
   }
 
@@ -160,9 +170,10 @@ class Search {
     const wanted = this.wanted(query);
     const ofPages = this.byPage.scores(wanted);
     const best = (a, b) => b.score - a.score;
+    const factor = (id) => (this.sections[id].path.some((part) => BACKGROUND_PARTS.includes(part)) ? BACKGROUND : 1);
     const hits = this.bySection
       .scores(wanted)
-      .flatMap((score, id) => (score ? [{ id, score: score + WHOLE_PAGE * ofPages[this.pageOf[id]] }] : []))
+      .flatMap((score, id) => (score ? [{ id, score: factor(id) * (score + WHOLE_PAGE * ofPages[this.pageOf[id]]) }] : []))
       .sort(best);
     const earlier = ofPages.map(() => 0);
     for (const hit of hits) hit.score *= SAME_PAGE ** earlier[this.pageOf[hit.id]]++;

@@ -33,6 +33,7 @@ def visitor() -> Iterator[Reader]:
         ("cron timezone xylophone", "schedules/"),
         ("How do I get the return value of a task?", "results/"),
         ("We call an API that allows only 10 requests per second. How should we throttle our tasks?", "limits/"),
+        ("What is the maximum runtime of a task?", "retries/"),  # in the words of how-to.md
         ("debou", "debounce/"),
         ("sentyr", "sentry/"),
         ("<b>(asyncpg*", "transactions/"),
