@@ -159,8 +159,8 @@ class Search {
         if ((isUnfinished && known.startsWith(word)) || (word.length > 4 && isTypoOf(word, known))) add(itsTerm, GUESS);
       }
     }
-    // "time zone" also means "timezone", and "re-run" means "rerun".
-    const compounds = all.slice(1).map(({ word }, n) => stem(all[n].word + word));
+    // "time zone" also means "timezone", and "re-run" means "rerun". But "a way" isn't "away".
+    const compounds = words.slice(1).map(({ word }, n) => stem(words[n].word + word));
     for (const term of compounds) if (this.bySection.frequencies.has(term)) add(term, 1);
     return wanted;
   }
