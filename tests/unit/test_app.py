@@ -605,7 +605,7 @@ def test_sync_and_async_connections_are_not_interchangeable(news: News) -> None:
             with Session(news.engine) as session:
                 with pytest.raises(ConnectionTypeError, match=r"only coroutines.*await \.aenqueue"):
                     news.publish.using(async_session).enqueue(Publish(1))  # pyright: ignore[reportArgumentType]
-                with pytest.raises(ConnectionTypeError, match=r"a Session, which would block.*Call \.enqueue"):
+                with pytest.raises(ConnectionTypeError, match=r"would block.*Call \.enqueue"):
                     await news.publish.using(session).aenqueue(Publish(1))  # pyright: ignore[reportArgumentType]
                 with news.app.bind(session), pytest.raises(ConnectionTypeError, match="passed or bound"):
                     await news.publish.aenqueue(Publish(1))

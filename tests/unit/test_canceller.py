@@ -15,14 +15,14 @@ from support.scripted import ScriptedDatabase
 
 
 def attempt(id_: int, told: list[int]) -> Any:
-    return SimpleNamespace(id=id_, cancelled=False, closed=False, ended=None, cancel=lambda: told.append(id_))
+    return SimpleNamespace(id=id_, awaits_cancel=True, cancel=lambda **_: told.append(id_))
 
 
 async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O4, K3
     told, slept = list[int](), list[float]()
     held = {"a": attempt(1, told), "b": attempt(2, told)}
-    db: Any = ScriptedDatabase(cancel_requested=lambda _ids: [2])
+    db: Any = ScriptedDatabase(cancel_requested=lambda _ids: [2], may_be_undone=lambda _ids: set())
 
     class EnoughError(Exception): ...
 
