@@ -17,10 +17,12 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import await_only
 
 from rowlock import App, Context, Dead, JobGroup, Retry, SafeError, Snooze, StopReason
 from rowlock.errors import LeaseLost, StartRefused
 from rowlock.store import schema
+from rowlock.store.jobs.leases import JobLeases
 from rowlock.testing import fault
 from support.databases import Database
 from support.failures import CODES, database_error
@@ -570,6 +572,35 @@ async def test_an_operators_lock_delays_only_the_settlement_of_its_own_row(
         await wait_until_async(lambda: len(live.told("settled")) == 9)
     assert {(row.state, row.attempt) for row in live.rows()} == {("succeeded", 1)}
     assert not live.told("lost")
+
+
+@SERVERS
+async def test_a_settlement_that_waited_for_a_lock_is_not_taken_for_a_lost_lease(
+    make: Callable[..., Live], database: Database, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: L6
+    live, signals, real = make().check_leases_often(), Signals(), JobLeases.settle_one
+
+    def answer_late(*args: Any, **kwargs: Any) -> None:
+        signals["waits"].set()
+        real(*args, **kwargs)
+        await_only(asyncio.Event().wait())  # meanwhile the renewer finds that the job isn't running
+
+    @live.jobs.job(max_attempts=1, timeout=60, name="job")
+    async def job() -> None:
+        signals["runs"].set()
+        await signals["go"].wait_async()
+
+    monkeypatch.setattr(JobLeases, "settle_one", staticmethod(answer_late))
+    async with live.worker():
+        done = job.enqueue()
+        await signals["runs"].wait_async()
+        with Blocker(database) as operator:
+            await asyncio.to_thread(operator.lock_row, "rowlock_job", id=done.id)
+            signals["go"].set()
+            await signals["waits"].wait_async()
+        await wait_until_async(lambda: live.told("settled") or "lost its claim" in caplog.text)
+    assert (live.row(done).state, len(live.told("settled"))) == ("succeeded", 1)
 
 
 @SERVERS

@@ -271,8 +271,9 @@ class Settler(Service):
 
         def done(task: asyncio.Task[None]) -> None:
             self._singles.pop(token, None)
-            if task.cancelled() and not self._closed:
-                self._report_result(entry, SettleResult.LOST)
+            if task.cancelled() and not self._closed:  # the renewer may have seen this settlement's own commit
+                self._in_doubt.add(token)
+                self._queue([entry])
             if not self.backlog:
                 self._empty.set()
             self.on_written()
