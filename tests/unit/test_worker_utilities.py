@@ -146,6 +146,22 @@ def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
     assert calls == [1]
 
 
+@pytest.mark.parametrize(("errors", "expiries"), [((TimeoutError,), 0), ((OSError, TimeoutError), 1)])
+def test_connections_are_replaced_after_an_outage_unless_the_server_was_only_slow(
+    errors: tuple[type[Exception], ...], expiries: int
+) -> None:
+    # contract: K2
+    db: Any = ScriptedDatabase()
+    expired: list[bool] = []
+    db.expire_connections = lambda: expired.append(True)
+    outage = Outage(db, Events(Hooks()))
+    for kinds in (errors, (TimeoutError,)):
+        for kind in kinds:
+            outage.begun("renewer", kind())
+        outage.worked("renewer")
+    assert len(expired) == expiries
+
+
 def test_the_timeout_doubles_for_a_slow_server_and_resets() -> None:
     guard = ServiceHealth(Outage(ScriptedDatabase(), Events(Hooks())), Health().beat("claim"))  # type: ignore[arg-type]
     first = guard.timeout_s

@@ -72,6 +72,7 @@ class Outage:
         self._meter = meter
         self._events = events
         self._failing: set[str] = set()
+        self._only_timeouts = True
         self._lock = threading.Lock()
         self.is_ongoing = False
         """Whether an outage has been logged and isn't over yet."""
@@ -95,6 +96,7 @@ class Outage:
         """Record that a service is failing. The first one starts the outage."""
         with self._lock:
             self._failing.add(loop)
+            self._only_timeouts &= isinstance(error, TimeoutError)
             first, self.is_ongoing = not self.is_ongoing, True
         if first:
             cause = describe_error(error, location=not isinstance(error, TimeoutError))
@@ -117,8 +119,10 @@ class Outage:
             if over:
                 self.is_ongoing = False
                 # Discard existing connections, because those opened during a failover may stay read-only.
-                self.db.expire_connections()
-                self.over_since = monotonic()
+                # A server that was only slow would get slower still from all the new connections.
+                if not self._only_timeouts:
+                    self.db.expire_connections()
+                self.over_since, self._only_timeouts = monotonic(), True
         if over:
             log.warning("database %r works again", self.db.name)
             self._emit("over")
