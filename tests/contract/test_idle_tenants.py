@@ -286,6 +286,28 @@ def test_a_claim_does_not_queue_behind_upkeep(make: Make, database: Database) ->
             wait_until(lambda: program.ran)
 
 
+# contract: V4 O4
+@POSTGRESQL
+@pytest.mark.usefixtures("one_patient_permit")
+def test_a_cancel_does_not_queue_behind_upkeep(make: Make, database: Database) -> None:
+    web, program = make(2), make(2, enqueue_wait_ms=60_000)
+    slow, other = web.names
+
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    hanging, _ = (each.app.job(name="hang")(hang) for each in (web, program))
+    web.note.using(schema=slow, delay="1d").enqueue("is announced")
+    with Blocker(database) as blocker:
+        blocker.execute(f"LOCK TABLE {slow}.rowlock_known_job")
+        with program.app.worker_thread(), web.app.in_schema(other):
+            wait_for_waiters(database)
+            job = hanging.enqueue()
+            wait_until(lambda: web.app.jobs.get(job.id).state == "running")
+            web.app.jobs.cancel(job.id)
+            wait_until(lambda: web.app.jobs.get(job.id).state == "cancelled")
+
+
 # contract: V4
 @SERVERS
 @pytest.mark.core

@@ -22,7 +22,7 @@ async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.Monkey
     # contract: O4, K3
     told, slept = list[int](), list[float]()
     held = {"a": attempt(1, told), "b": attempt(2, told)}
-    db: Any = ScriptedDatabase(cancel_requested=lambda _ids: [2], may_be_undone=lambda _ids: set())
+    db: Any = ScriptedDatabase(cancels_of_running=lambda _ids: {2: False})
 
     class EnoughError(Exception): ...
 
@@ -38,5 +38,5 @@ async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.Monkey
     with pytest.raises(EnoughError):
         await Canceller(db, guard, held, poll_s=0.25).run()
     assert slept == [0.25] * 4
-    assert db.called("cancel_requested") == [([1, 2],)] * 2  # and nothing is read while nobody is in work
+    assert db.called("cancels_of_running") == [([1, 2],)] * 2  # and nothing is read while nobody is in work
     assert told == [2, 2]

@@ -17,8 +17,7 @@ from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.model.context import Context, StopReason
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import handler_traceback
-from rowlock.store.jobs.cancel_requests import cancel_requested
-from rowlock.store.jobs.endings import may_be_undone
+from rowlock.store.jobs.cancel_requests import cancels_of_running
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
 from rowlock.testing.clock import FrozenClock
@@ -115,9 +114,9 @@ def _poll_cancel(attempt: Attempt) -> None:
     slots = cast("Slots", attempt.owner)
     if isinstance(slots.registry, RowRegistry) or not attempt.awaits_cancel:
         return
-    if not slots.db.run(cancel_requested, [attempt.id]):
+    if not (found := slots.db.run(cancels_of_running, [attempt.id])):
         return
-    cancel = partial(attempt.cancel, may_be_undone=bool(slots.db.run(may_be_undone, [attempt.id])))
+    cancel = partial(attempt.cancel, may_be_undone=found[attempt.id])
     if attempt.task is None or threading.get_ident() == slots.resources.thread:
         cancel()
     else:

@@ -43,6 +43,13 @@ def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> 
     return set(conn.exec_driver_sql(statement).scalars())  # not `text`, which would cache each list of ids
 
 
+def cancels_of_running(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, bool]:
+    """Return for each id with a cancel request whether the job's work may be undone. Takes no lock."""
+    requested = cancel_requested(conn, db, ids)
+    undone = endings.may_be_undone(conn, db, requested)
+    return {id_: id_ in undone for id_ in requested}
+
+
 def any_request(db: SqlContext) -> str:
     """Return a probe's query that selects the current time if any cancel request exists."""
     return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_cancel ORDER BY id LIMIT 1"
