@@ -13,7 +13,7 @@ STALL_S = 1.0
 
 Preparation = Callable[[], Awaitable[None]]
 Line = Enum("Line", "CLAIM POLL UPKEEP")
-"""What a query is for: a claim, the search for a schema's work or cancels, or anything else. No line waits for another."""
+"""What a query is for: a claim, a schema's poll for work or cancels, or anything else. No line waits for another."""
 
 
 class QueryLimits:
