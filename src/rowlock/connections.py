@@ -147,8 +147,8 @@ def borrowing(given: object) -> Generator[Any]:
     except DBAPIError as error:
         orig: Any = error.orig
         raise (orig.__cause__ if type(orig).__module__.startswith("sqlalchemy.") else orig) from None
-    # SQLAlchemy's objects form cycles. They would keep a connection that the caller drops, and its transaction, open.
-    borrowed.driver_connection = None
+    finally:  # SQLAlchemy's objects form cycles, which would keep the connection open after the caller has dropped it
+        borrowed.driver_connection = None
 
 
 def sync_connection(given: Any, *, who: str) -> Connection:
@@ -158,8 +158,8 @@ def sync_connection(given: Any, *, who: str) -> Connection:
     """
     if isinstance(given, _ASYNC):
         raise ConnectionTypeError(
-            f"{who}: the connection that was passed or bound is async, so only coroutines can "
-            f"use it. Use await .aenqueue(…) instead. {_ACCEPTED}"
+            f"{who}: the connection that was passed or bound is async, so only coroutines can use it. "
+            f"Use await .aenqueue(…) instead. {_ACCEPTED}"
         )
     if not isinstance(given, _SYNC):
         raise _refused(given, who)
@@ -177,8 +177,8 @@ async def async_connection(given: Any, *, who: str) -> AsyncConnection:
     """Return the AsyncConnection behind an async session or connection. Raises ConnectionTypeError."""
     if isinstance(given, _SYNC):
         raise ConnectionTypeError(
-            f"{who}: the connection that was passed or bound is sync, so it would block the event "
-            f"loop. Call .enqueue(…) instead. {_ACCEPTED}"
+            f"{who}: the connection that was passed or bound is sync, so it would block the event loop. "
+            f"Call .enqueue(…) instead. {_ACCEPTED}"
         )
     if not isinstance(given, _ASYNC):
         raise _refused(given, who)

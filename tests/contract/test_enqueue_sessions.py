@@ -261,6 +261,29 @@ def test_ids_are_correct_in_autocommit_mode(app: App, send: Any, engine: sa.Engi
         ]
 
 
+def test_many_jobs_join_a_transaction_that_began_in_autocommit_mode(app: App, send: Any, engine: sa.Engine) -> None:
+    # contract: E2
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
+        conn.exec_driver_sql("BEGIN")
+        send.enqueue_many([Text("a"), Text("b")], connection=conn)
+        conn.exec_driver_sql("ROLLBACK")
+    assert not app.jobs.list().items
+
+
+async def test_many_jobs_join_an_async_transaction_that_began_in_autocommit_mode(
+    app: App, send: Any, database: Database
+) -> None:  # contract: E2
+    engine = create_async_engine(database.async_url, isolation_level="AUTOCOMMIT")
+    async with engine.connect() as conn:
+        await conn.exec_driver_sql("BEGIN")
+        await send.aenqueue_many([Text("a"), Text("b")], connection=conn)
+        await conn.exec_driver_sql("ROLLBACK")
+        await send.aenqueue_many([Text("c"), Text("d"), Text("e")], connection=conn)
+    await engine.dispose()
+    await app.aclose()
+    assert len(app.jobs.list().items) == 3
+
+
 def test_many_jobs_are_atomic_in_autocommit_mode(
     app: App, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: E2

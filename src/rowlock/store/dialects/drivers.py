@@ -50,7 +50,7 @@ class _Cursor:
 
 
 class Driver(Borrowed):
-    """A borrowed connection of a plain driver. Its `autocommit` is False while a transaction is open."""
+    """A borrowed connection of a plain driver. Its `autocommit` is False if the driver knows of an open transaction."""
 
     scheme: str
     is_async = False
@@ -117,16 +117,7 @@ class _PyMySQL(Driver):
 
     @property
     def autocommit(self) -> bool:
-        if not self.driver_connection.get_autocommit():
-            return False
-        self.run("SAVEPOINT rowlock_probe")  # mysqlclient can't tell whether the caller has sent BEGIN
-        try:
-            self.run("RELEASE SAVEPOINT rowlock_probe")
-        except self.driver_connection.Error as error:
-            if error.args[0] != 1305:  # "SAVEPOINT does not exist"
-                raise
-            return True
-        return False
+        return self.driver_connection.get_autocommit()
 
     def run(self, *statement: Any) -> Rows:
         raw, usual = self.driver_connection, import_module(f"{self.package}.converters").conversions

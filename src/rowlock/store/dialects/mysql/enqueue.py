@@ -28,6 +28,8 @@ BY_KEY = "FORCE INDEX (rowlock_job_active_key)"
 """Without this hint, the server scans a small table, and a locking read blocks on unrelated uncommitted rows."""
 KEY_LOCK_S = 60
 """The idle limit of a session that locks keys for a caller, whose INSERT waits up to 50 s for a lock by default."""
+NO_SAVEPOINT = 1305
+"""The error for a savepoint that doesn't exist. Outside a transaction, none outlasts its statement."""
 MAX_PROBES = 50
 """Max keys per statement in `find_recent`."""
 
@@ -70,6 +72,18 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             (result.lastrowid, min(row.nonce for row in rows), max(row.nonce for row in rows), len(rows)),
         )
         return [Inserted(nonce, id_) for nonce, id_ in made]
+
+    def is_autocommit(self, conn: Connection) -> bool:
+        if not super().is_autocommit(conn):
+            return False
+        conn.exec_driver_sql("SAVEPOINT rowlock_probe")  # mysqlclient can't tell whether the caller has sent BEGIN
+        try:
+            conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_probe")
+        except DBAPIError as error:
+            if server.code(error) != NO_SAVEPOINT:
+                raise
+            return True
+        return False
 
     def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> list[Inserted]:
         try:
