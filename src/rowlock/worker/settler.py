@@ -271,9 +271,11 @@ class Settler(Service):
 
         def done(task: asyncio.Task[None]) -> None:
             self._singles.pop(token, None)
-            if task.cancelled() and not self._closed:  # the renewer may have seen this settlement's own commit
-                self._in_doubt.add(token)
-                self._queue([entry])
+            if task.cancelled() and not self._closed:
+                if token in self._in_doubt:
+                    self._queue([entry])
+                else:
+                    self._report_result(entry, SettleResult.LOST)
             if not self.backlog:
                 self._empty.set()
             self.on_written()
@@ -292,6 +294,9 @@ class Settler(Service):
             try:
                 settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._in_doubt)
                 result = await self.health.query(settle, self.health.timeout_s + self.db.wait_ms / 1000)
+            except asyncio.CancelledError:  # the renewer may have taken this statement's commit for a lost lease
+                self._in_doubt.add(token)
+                raise
             except Exception as error:  # noqa: BLE001 - never drop a settlement, whatever the error
                 self._in_doubt.add(token)
                 self.health.failed(error)
