@@ -393,7 +393,7 @@ class StoredJobs:
         handler. It sees this within one poll: `ctx.stopping` is set, and an async handler is cancelled at its next
         await. The job is then cancelled and never tried again, unless the handler has completed its work.
 
-        A job with compensations, and its children, aren't interrupted without `force`, but stop at their next step.
+        While a job has compensations, neither it nor its descendants are interrupted. They stop at their next step.
         The job then stays pending until its compensations have run. It can also be cancelled while it is dead or
         blocked, by its id or key, or with a filter by that state. Cancelling a job again changes nothing.
 

@@ -357,11 +357,11 @@ class Attempt:
         """Set the stop reason, and cancel an async handler. Only `LOST` overrides an earlier reason."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
-        if self._is_spared and reason is not StopReason.CANCELLED:
-            reports.log_interrupted(self.owner.db, self.record, reason)
-        self._is_spared = False
+        was_spared, self._is_spared = self._is_spared, False
         self.show_stop(self.stop)
         if self.task is not None and self.begun is not None and self.ended is None:
+            if was_spared and reason is not StopReason.CANCELLED:
+                reports.log_interrupted(self.owner.db, self.record, reason)
             self.task.cancel()
 
     def show_stop(self, reason: StopReason | None) -> None:
