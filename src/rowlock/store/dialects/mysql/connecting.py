@@ -159,4 +159,10 @@ def _asyncmy_class(mode: Mode) -> Any:
                 self._client_flag &= ~CLIENT_SSL
             await base._request_authentication(self)  # noqa: SLF001
 
+        def close(self: Any) -> None:
+            # Closing TLS waits for the server's answer, so an event loop that ends now would leave the socket open.
+            if (transport := getattr(self, "_transport", None)) and not transport.is_closing():
+                transport.abort()
+            base.close(self)
+
     return Connection
