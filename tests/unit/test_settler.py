@@ -148,19 +148,23 @@ async def test_a_locked_row_delays_only_its_own_settlement() -> None:
         assert harness.outcomes["succeeded"] == 7
 
 
-async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_lease_is_lost() -> None:
+@pytest.mark.parametrize("result", [SettleResult.LOST, SettleResult.SETTLED])
+async def test_a_settlement_stops_waiting_for_a_lock_when_its_lease_is_lost(result: SettleResult) -> None:
     """contract: L3"""
+
+    def settle(_: Sequence[Settlement], *, repeated: bool) -> list[SettleResult]:
+        return [result if repeated else SettleResult.BUSY]  # the statement that waited may have been committed
 
     async def unlimited_retries(*_: Any, **__: Any) -> SettleResult:
         return await asyncio.Future()
 
-    async with settling(settle=all_of(SettleResult.BUSY), settle_one=unlimited_retries) as (harness, settler):
+    async with settling(settle=settle, settle_one=unlimited_retries) as (harness, settler):
         [attempt] = harness.start(harness.record(harness.job))
         await harness.ended()
         await wait_until_async(lambda: harness.db.called("settle_one"))
         attempt.lose()
         await flushed(settler)
-        assert harness.lost == 1
+        assert (harness.lost, harness.outcomes["succeeded"]) == ((1, 0) if result is SettleResult.LOST else (0, 1))
         assert harness.held == {}
 
 
