@@ -39,6 +39,7 @@ def ada(shop: Shop, kit):
 
 
 @pytest.mark.core
+@pytest.mark.rest
 def test_tasks_that_wait_for_a_retry_are_retrying(shop: Shop, kit):
     # contract: Y9
     outcomes = []
@@ -69,6 +70,7 @@ def test_tasks_that_wait_for_a_retry_are_retrying(shop: Shop, kit):
 
 
 @pytest.mark.core
+@pytest.mark.rest
 def test_only_a_try_that_returned_counts_as_succeeded(shop: Shop, kit, ada, monkeypatch):
     # contract: Y9
     @shop.task(bind=True)

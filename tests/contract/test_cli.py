@@ -250,6 +250,7 @@ def test_a_wrong_filter_gives_a_one_line_error(cli: Cli, news: Any, arguments: l
 # --- running -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.rest
 def test_run_works_and_drains_and_shows_no_secret(
     cli: Cli, news: Any, run: Callable[..., Running], database: Database
 ) -> None:

@@ -320,6 +320,7 @@ def test_a_step_on_another_thread_ends_before_its_compensation(sagas: Sagas, how
 @pytest.mark.core
 @pytest.mark.parametrize("depth", [2, 1, 0])
 @pytest.mark.parametrize("how", ["step ends", "times out", "forced"])
+@pytest.mark.rest
 async def test_only_a_timeout_or_force_interrupts_a_cancelled_saga(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture, depth: int, how: str
 ) -> None:  # contract: U20

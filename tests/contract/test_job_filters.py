@@ -73,6 +73,7 @@ def test_a_command_that_takes_one_filter_takes_all() -> None:  # contract: O1
     assert missing == {name: set() for name in ("list", "replay", "purge", "cancel", "run-now", "rerun")}
 
 
+@pytest.mark.rest
 def test_every_filter_selects_the_same_job_everywhere(
     app_factory: Callable[..., App],
     table: JobTable,

@@ -173,6 +173,7 @@ def test_a_rate_holds_in_every_window(case: TestApp, app: App, jobs: JobGroup) -
         assert len([one for one in started if at <= one < at + timedelta(minutes=1)]) <= 3
 
 
+@pytest.mark.rest
 async def test_a_worker_sleeps_while_the_rate_limit_is_reached(
     app_factory: Callable[..., App], database: Database
 ) -> None:

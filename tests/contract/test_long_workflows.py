@@ -193,6 +193,7 @@ def test_a_signal_that_commits_after_the_end_of_a_run(
 
 @pytest.mark.core
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.rest
 def test_a_job_continues_with_its_key_its_signals_and_its_values(shop: Shop, is_async: bool) -> None:  # contract: U16
     t = shop.t
 

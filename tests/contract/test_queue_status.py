@@ -37,6 +37,7 @@ def live(app_factory: Callable[..., App], database: Database) -> Live:
 
 
 @pytest.mark.core
+@pytest.mark.rest
 async def test_the_status_column_records_the_outcome(live: Live, form: str, caplog: pytest.LogCaptureFixture) -> None:
     # contract: Q12, Q5, Q6
     mail = Queue(live, form, "attempt", "status", words=WORDS)

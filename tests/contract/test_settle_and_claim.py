@@ -97,6 +97,7 @@ async def test_a_claim_that_waits_holds_up_no_settlement(app_factory: Callable[.
     assert not live.told("lost")
 
 
+@pytest.mark.rest
 async def test_a_slow_claim_writes_its_settlements_alone(
     app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
