@@ -106,7 +106,8 @@ async def _run_steps(
     db: Database, operation: Operation[T], do: Callable[[Step], Awaitable[Any]], *, what: str, joined: bool
 ) -> T:
     """Run each step, and send its result or exception back into the generator."""
-    with _explained(db, what, joined=joined):
+    failed_on = On.CALLER
+    with _explained(db, what, joined=joined, failed_on=lambda: failed_on):
         tries = 0
         try:
             step = next(operation)
@@ -114,7 +115,7 @@ async def _run_steps(
                 try:
                     result: Any = [] if step.on is On.OUTSIDE_SNAPSHOT and not joined else await do(step)
                 except BaseException as error:  # noqa: BLE001 - retried, or thrown into the generator
-                    tries += 1
+                    tries, failed_on = tries + 1, step.on
                     if not _may_repeat(db, step, error, tries, joined=joined):
                         step = operation.throw(error)
                 else:
@@ -166,14 +167,15 @@ def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, j
 
 
 @contextmanager
-def _explained(db: Database, what: str, *, joined: bool) -> Generator[None]:
-    """Translate database errors to Rowlock's exceptions, with advice."""
+def _explained(db: Database, what: str, *, joined: bool, failed_on: Callable[[], On]) -> Generator[None]:
+    """Translate database errors to Rowlock's exceptions, with advice. `failed_on` tells where they came from."""
     try:
         yield
     except DBAPIError as error:
         dialect = db.dialect
         if dialect.errors.is_lock_timeout(error):
-            bound = "its connection allows" if joined else f"{db.wait_ms} ms (job.enqueue_wait_ms)"
+            is_callers = joined and failed_on() is not On.OWN
+            bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.enqueue_wait_ms)"
             raise EnqueueBusy(
                 f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written "
                 "in this step. Try again."
