@@ -115,7 +115,13 @@ def test_a_job_compensates_after_its_only_attempt(
         import os
 
         def charge(ctx):
-            os._exit(1) if {how == "exit"} else hold("charging", ctx)
+            if {how != "cancel"}:
+                os._exit(1) if {how == "exit"} else hold("charging", ctx)
+            note("charging")
+            while not ctx.stopping:
+                time.sleep(0.01)
+            time.sleep(1)  # longer than the overrun
+            note("charged")
 
         @jobs.job(name="refund", max_attempts=3, timeout=30)
         def refund() -> None:
@@ -142,6 +148,7 @@ def test_a_job_compensates_after_its_only_attempt(
         kit.start()
     wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
     assert (jobs.get(id).state, len(kit.effects("refund"))) == ("cancelled" if how == "cancel" else "dead", 1)
+    assert len(kit.effects("charged")) == (how == "cancel")
 
 
 @pytest.mark.parametrize("executor", ["thread", "process"])
