@@ -168,6 +168,23 @@ async def test_a_settlement_stops_waiting_for_a_lock_when_its_lease_is_lost(resu
         assert harness.held == {}
 
 
+async def test_a_settlement_that_was_never_written_is_not_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """contract: L3"""
+    monkeypatch.setattr("rowlock.worker.settler.MAX_LOCK_WAITS", 0)
+    monkeypatch.setattr("rowlock.worker.settler.RETRY_S", 600)
+
+    def settle(_: Sequence[Settlement], *, repeated: bool) -> list[SettleResult]:
+        return [SettleResult.SETTLED if repeated else SettleResult.BUSY]  # a repeat takes a deleted row for its own
+
+    async with settling(settle=settle) as (harness, settler):
+        [attempt] = harness.start(harness.record(harness.job))
+        await harness.ended()
+        await wait_until_async(lambda: settler._singles)
+        attempt.lose()
+        await flushed(settler)
+        assert (harness.lost, harness.outcomes["succeeded"]) == (1, 0)
+
+
 async def test_a_bug_in_the_loop_loses_no_settlement() -> None:
     """contract: H1"""
     async with settling(settle=all_of(SettleResult.SETTLED)) as (harness, settler):
