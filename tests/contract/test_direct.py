@@ -139,8 +139,11 @@ async def test_a_changed_column_type_fails_a_statement_only_once(database: Datab
 
 @MYSQL
 @pytest.mark.parametrize("given", ["URL", "URL for PyMySQL", "mysqldb", "asyncmy"])
-async def test_a_claim_takes_two_round_trips(proxy: Proxy, table: JobTable, given: str) -> None:
+async def test_a_claim_takes_two_round_trips(
+    proxy: Proxy, table: JobTable, given: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: L6
+    monkeypatch.setattr("rowlock.store.engines.IDLE_BEFORE_CHECK", 3600)  # a check is a round trip, too
     source = table.source()
     target: Any = proxy.url + ("?read_timeout=30" if given == "URL for PyMySQL" else "")
     url = sa.make_url(proxy.url).set(drivername=f"mysql+{given}", query={"charset": "utf8mb4"})

@@ -10,10 +10,12 @@ import logging
 import select
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
+from math import inf
 from typing import Any
 
 from sqlalchemy import Dialect, Engine, create_engine, event
@@ -34,7 +36,10 @@ from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
 
 IDLE_BEFORE_CHECK = 5.0
-"""A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
+"""A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones.
+
+It is also how long a server counts as writable after it has said so.
+"""
 MAX_LOGIN_S = 30.0
 """The longest wait for a sync login, for an application's engine whose driver has no timeout for it."""
 POOL_SIZE, POOL_OVERFLOW = 5, 10
@@ -42,6 +47,8 @@ MADE_AT = "rowlock_made"
 """The entry in a connection's `info` for the monotonic time at which it was opened."""
 USED_AT = "rowlock_used"
 """The entry for the monotonic time of its last use."""
+WRITABLE_AT = "rowlock_writable"
+"""The entry for the monotonic time at which its server was last found to accept writes."""
 
 
 class PoolerFound(Exception):  # noqa: N818 - control flow, not an error
@@ -183,9 +190,10 @@ def _engine(
         engine = _bridged(db, partial(direct, template, roomy=True), sizes)
     if translated := template.get_execution_options().get("schema_translate_map"):  # for the application's tables
         engine.update_execution_options(schema_translate_map=translated)
+    _listen_idle(engine, db)
     if not for_handlers:
         engine.update_execution_options(**{OWN: True})
-    _listen_idle(engine, db)
+        _listen_read_only(engine, db)
     qualify_engine(engine, db)
     return engine
 
@@ -343,12 +351,8 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
         used = record.info.get(USED_AT)
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:
             return
-        try:
+        with _discarded_on_error(engine, dbapi_connection):
             alive = engine.dialect.do_ping(dbapi_connection)
-        except Exception as error:
-            if interrupt := interrupt_in(error, engine.dialect, dbapi_connection):
-                raise interrupt from interrupt.__cause__
-            raise DisconnectionError("an idle connection is gone") from error
         if not alive:
             raise DisconnectionError("an idle connection is gone")
 
@@ -363,6 +367,43 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
     event.listen(engine, "checkout", taken)
     event.listen(engine, "checkin", returned)
     event.listen(engine, "detach", returned)
+
+
+def _listen_read_only(engine: Engine, db: SqlContext) -> None:
+    """At checkout, don't reuse a connection to a read-only server, because a new one may reach the primary.
+
+    A former primary refuses writes, but answers reads with old rows, so a process that only reads would stay there.
+    Behind a pooler, a new connection changes nothing.
+    """
+    if (query := db.dialect.connector.read_only_query) is None:
+        return
+
+    def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
+        now = time.monotonic()
+        if db.pooler or now - record.info.get(WRITABLE_AT, -inf) < IDLE_BEFORE_CHECK:
+            return
+        with _discarded_on_error(engine, dbapi_connection):
+            cursor = dbapi_connection.cursor()
+            cursor.execute(query)
+            (is_read_only,) = cursor.fetchone()
+            cursor.close()
+        if not is_read_only:
+            record.info[WRITABLE_AT] = now
+        elif USED_AT in record.info:  # a new connection may read, because there is no better one
+            raise DisconnectionError("the server is read-only")
+
+    event.listen(engine, "checkout", taken)
+
+
+@contextmanager
+def _discarded_on_error(engine: Engine, dbapi_connection: Any) -> Generator[None]:
+    """Make the pool replace the connection if a check at its checkout fails. An interrupt goes to the caller."""
+    try:
+        yield
+    except Exception as error:
+        if interrupt := interrupt_in(error, engine.dialect, dbapi_connection):
+            raise interrupt from interrupt.__cause__
+        raise DisconnectionError("the connection is gone") from error
 
 
 def _close_idle(engine: Engine, seconds: float) -> None:

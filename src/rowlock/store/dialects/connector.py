@@ -73,6 +73,9 @@ class ConnectorHooks(ABC):
         If a pooler shares the session with other clients, change nothing and set `db.pooler`.
         """
 
+    read_only_query: ClassVar[str | None] = None
+    """A query that selects whether the server refuses writes, as a standby or a former primary does."""
+
     def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str | None:
         """Return the statement that makes the server wait this long for a handler's session, and then end it.
 

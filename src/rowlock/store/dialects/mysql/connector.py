@@ -49,6 +49,8 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     driver_always_sends_rollback: ClassVar[bool] = True
     drivers: ClassVar[tuple[str, ...]] = ("pymysql", "mysqldb", "asyncmy")
+    # Since MariaDB 12, `read_only` is a word instead of a number.
+    read_only_query: ClassVar[str | None] = "SELECT CONCAT(@@read_only) NOT IN ('0', 'OFF')"
 
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, self.dialect.name, is_async=is_async)

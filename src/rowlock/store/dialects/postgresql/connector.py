@@ -121,6 +121,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     def on_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _own_settings(db.wait_ms, self.session_overrides, local=False))
 
+    read_only_query: ClassVar[str | None] = "SELECT pg_catalog.pg_is_in_recovery()"
     has_transaction_poolers: ClassVar[bool] = True
 
     def detect_pooler(self, connection: Any, db: DialectContext) -> None:
