@@ -115,6 +115,35 @@ async def test_an_idle_connection_is_pinged(proxy: Proxy) -> None:
         assert await db.aread(poll) is not first
 
 
+async def test_a_busy_connection_is_checked_too(proxy: Proxy) -> None:
+    # contract: V2
+    async with keeping(proxy.url) as db:
+        first = await db.aread(poll)
+        assert db._kept is not None
+        assert db._kept._conn is not None
+        db._kept._conn.info[engines.WRITABLE_AT] -= engines.IDLE_BEFORE_CHECK
+        proxy.mode("reset")
+        proxy.mode("pass")
+        assert await db.aread(poll) is not first
+
+
+async def test_a_check_that_hangs_replaces_all_connections(proxy: Proxy) -> None:
+    # contract: K2
+    def poll_and_age(conn: sa.Connection, db: Store) -> Any:
+        conn.info[engines.WRITABLE_AT] -= engines.IDLE_BEFORE_CHECK
+        return poll(conn, db)
+
+    async with keeping(proxy.url) as db:
+        old = set(await asyncio.gather(*(db.aread(poll_and_age) for _ in range(3))))
+        proxy.after(b"", "blackhole")  # whatever is sent next
+        call = asyncio.create_task(db.aread(poll))
+        await asyncio.to_thread(proxy.cut.wait)
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        assert not old & {await db.aread(poll) for _ in old}
+
+
 async def test_a_disconnect_of_another_call_replaces_the_connection(proxy: Proxy) -> None:
     # contract: K2
     def poll_twice(conn: sa.Connection, db: Store) -> None:

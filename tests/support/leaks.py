@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from collections.abc import Callable
 
@@ -13,6 +14,7 @@ from support.databases import Database, SQLite
 from support.waiting import TookTooLong, wait_until
 
 GRACE = 10.0  # seconds; servers notice a closed connection a moment later, busy ones later than that
+IS_SQLALCHEMY_2_0 = sa.__version__.startswith("2.0.")
 
 
 class LeakWatch:
@@ -39,7 +41,9 @@ class LeakWatch:
         if self.database:
             # SQLAlchemy 2.0 doesn't close aiosqlite's cursor after a failed statement, so the file stays open for as
             # long as the exception lives.
-            if not (isinstance(self.database, SQLite) and sa.__version__.startswith("2.0.")):
+            if not (isinstance(self.database, SQLite) and IS_SQLALCHEMY_2_0):
+                if IS_SQLALCHEMY_2_0 and self.database.sessions():
+                    gc.collect()  # it also forgets a new connection if a cancellation interrupts its own setup
                 found += _that_stays(self.database.sessions)
             if isinstance(self.database, SQLite) and self.database.path.exists() and self.database.locked():
                 found.append("the write lock of the SQLite file")

@@ -788,7 +788,7 @@ def test_a_url_can_be_pydantics() -> None:
 
     app = App(
         PostgresDsn("postgres://shop:p%40ss@one:5432,two:5433/shop?sslmode=require"),
-        databases={"other": MySQLDsn("mysql://shop:p%40ss@three/shop")},
+        databases={"other": MySQLDsn("mysql://shop:p%40ss@three:3306/shop")},
     )
     as_text = App(
         "postgres://shop:p%40ss@one:5432,two:5433/shop?sslmode=require",

@@ -373,26 +373,33 @@ def _listen_read_only(engine: Engine, db: SqlContext) -> None:
     """At checkout, don't reuse a connection to a read-only server, because a new one may reach the primary.
 
     A former primary refuses writes, but answers reads with old rows, so a process that only reads would stay there.
-    Behind a pooler, a new connection changes nothing.
     """
     if (query := db.dialect.connector.read_only_query) is None:
         return
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
-        now = time.monotonic()
-        if db.pooler or now - record.info.get(WRITABLE_AT, -inf) < IDLE_BEFORE_CHECK:
+        if not may_be_read_only(db, record.info):
             return
-        with _discarded_on_error(engine, dbapi_connection):
-            cursor = dbapi_connection.cursor()
-            cursor.execute(query)
-            (is_read_only,) = cursor.fetchone()
-            cursor.close()
+        try:
+            with _discarded_on_error(engine, dbapi_connection):
+                cursor = dbapi_connection.cursor()
+                cursor.execute(query)
+                (is_read_only,) = cursor.fetchone()
+                cursor.close()
+        except BaseException:
+            db.expire_connections()  # as for a statement: if one connection hangs, the others probably do too
+            raise
         if not is_read_only:
-            record.info[WRITABLE_AT] = now
+            record.info[WRITABLE_AT] = time.monotonic()
         elif USED_AT in record.info:  # a new connection may read, because there is no better one
             raise DisconnectionError("the server is read-only")
 
     event.listen(engine, "checkout", taken)
+
+
+def may_be_read_only(db: SqlContext, info: dict[Any, Any]) -> bool:
+    """Return whether a connection's server must be asked again. A pooler chooses the server itself."""
+    return not db.pooler and time.monotonic() - info.get(WRITABLE_AT, -inf) >= IDLE_BEFORE_CHECK
 
 
 @contextmanager

@@ -57,15 +57,16 @@ class KeptConnection:
 
     def _take(self, engine: Engine) -> Connection:
         conn = self._conn
-        if conn is not None and conn.engine is engine and self._needs_no_check():
+        if conn is not None and conn.engine is engine and self._needs_no_check(conn):
             self._conn = None
             return conn
         self._give_back()
         return engine.connect()
 
-    def _needs_no_check(self) -> bool:
+    def _needs_no_check(self, conn: Connection) -> bool:
         is_trusted = self._used_at >= max(self._failed_at, self._db.trusted_from) + AFTER_FAILURE_S
-        return is_trusted and time.monotonic() - self._used_at < engines.IDLE_BEFORE_CHECK
+        is_busy = time.monotonic() - self._used_at < engines.IDLE_BEFORE_CHECK
+        return is_trusted and is_busy and not engines.may_be_read_only(self._db, conn.info)
 
     def _give_back(self) -> None:
         conn, self._conn = self._conn, None

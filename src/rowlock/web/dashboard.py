@@ -307,7 +307,8 @@ async def _form_of(request: Request) -> dict[str, list[str]]:
 def _with_whole_path(scope: Scope) -> Scope:
     """Restore the path and `root_path` after a mount that cuts its prefix off and appends a slash, as Litestar's."""
     path, root = scope["path"], scope.get("root_path", "").rstrip("/")
-    sent, own = unquote(scope.get("raw_path") or path), path.rstrip("/")
+    raw = (scope.get("raw_path") or b"").partition(b"?")[0]  # some test clients leave the query in it
+    sent, own = unquote(raw or path), path.rstrip("/")
     if sent == path or not sent.rstrip("/").endswith(own) or (root and f"{path}/".startswith(f"{root}/")):
         return scope
     whole = "/" + (sent if f"{sent}/".startswith(f"{root}/") else root + sent).lstrip("/")  # "//" would name a host
