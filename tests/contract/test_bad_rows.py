@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import random
@@ -492,3 +493,26 @@ async def test_a_time_beyond_the_calendar_stops_no_other_row(  # contract: W7, C
     async with live.worker():
         await mail.until_empty()
     assert sorted(done) == ["good", "odd"]
+
+
+@pytest.mark.databases("sqlite", reason="W7: only SQLite stores bytes in a column for text")
+async def test_bytes_in_a_partition_stop_no_other_row(app_factory: Callable[..., App], database: Database) -> None:
+    # contract: W7
+    live, started, all_started = Live(app_factory, database, workers=16), list[str](), asyncio.Event()
+    mail = Queue(live, "lease", "partition")
+
+    @mail.subscribe(timeout=60)
+    async def send(body: str) -> None:
+        started.append(body)
+        await all_started.wait()
+
+    async with live.worker():
+        # Each claim leaves out the partitions of the running rows, in a list that may begin with any of them.
+        for n in range(12):
+            partition = f"p{n}" if n % 6 == 1 else bytes([n])
+            mail.execute(
+                "INSERT INTO mail (id, body, partition) VALUES (:n, :body, :p)", n=n, body=f'"{n}"', p=partition
+            )
+            await wait_until_async(lambda n=n: len(started) > n)
+        all_started.set()
+        await mail.until_empty()

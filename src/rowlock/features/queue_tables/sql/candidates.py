@@ -128,7 +128,7 @@ def lock_exhausted(conn: Connection, db: SqlContext, queue: TableQueue, limit: i
     if only is not None:
         return _lock(conn, db, queue, [only], conditions)
     waiting = queue.delays.ids()
-    there = [queue.id.not_in(waiting)] if waiting else []
+    there = [_id_not_in(queue, list(waiting))] if waiting else []
     ids = read_ids(conn, queue, sa.select(queue.id).where(*conditions, *there).limit(_literal(limit)))
     return _lock(conn, db, queue, ids, conditions) if ids else []
 
@@ -202,20 +202,28 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
     yield from _skip_suspects(queue, skip)
     exactly = table_dialect(db).exactly  # compare case-sensitively: "a" and "A" are different keys (C6)
     if skip.ids:
-        ids = list(skip.ids)
-        kind: Any = sa.BigInteger() if _are_integers(queue, ids) else queue.id.type
-        yield queue.id.not_in(sa.bindparam(None, ids, type_=kind, expanding=True))
+        yield _id_not_in(queue, list(skip.ids))
     for mutex_key, values in zip(queue.mutex_keys, skip.mutex_keys, strict=False):
         if not values:
             continue
         nothing = [column.is_(None) for column in mutex_key if column.nullable]
         if len(mutex_key) == 1:
-            yield sa.or_(*nothing, exactly(mutex_key[0]).not_in([value[0] for value in values]))
+            key = exactly(mutex_key[0])
+            yield sa.or_(*nothing, _not_in(key, [value[0] for value in values], key.type))
         elif not mutex_key:  # all rows share one key
             yield sa.false()
         else:
             held = (sa.and_(*(exactly(c) == v for c, v in zip(mutex_key, value, strict=True))) for value in values)
             yield sa.or_(*nothing, sa.not_(sa.or_(*held)))
+
+
+def _id_not_in(queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
+    return _not_in(queue.id, ids, sa.BigInteger() if _are_integers(queue, ids) else queue.id.type)
+
+
+def _not_in(column: ColumnElement[Any], values: Sequence[Any], kind: Any) -> ColumnElement[bool]:
+    # SQLAlchemy would take the type from the first value, but a column on SQLite can hold values of several types.
+    return column.not_in(sa.bindparam(None, values, type_=kind, expanding=True))
 
 
 def _skip_suspects(queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
