@@ -40,8 +40,8 @@ def main(cleanup: ExitStack) -> None:
         (program.FOLDER / "notes").write_text("")
         try:
             program.celery.control.purge()
-            if program.app and not kit.running:  # or the next worker would start the last scenario's tasks again
-                program.app.jobs.cancel(state="running")
+            if not kit.running:
+                drop_received_tasks(program)
             if not (scenario.own_worker or kit.running):
                 kit.start_worker()
             seen = scenario.run()
@@ -54,6 +54,16 @@ def main(cleanup: ExitStack) -> None:
         if scenario.own_worker or seen != expected:
             stop_processes()
         print(json.dumps({"seen": seen, "expected": expected, "logs": logs}, default=repr), file=answers, flush=True)
+
+
+def drop_received_tasks(program) -> None:
+    """Keep the next worker from getting the tasks that a killed one had received."""
+    if program.app:
+        program.app.jobs.cancel(state="running")
+    elif not program.IS_ROWLOCK:
+        with program.celery.connection_for_write() as connection:
+            channel = connection.default_channel
+            channel.client.delete(channel.unacked_key, channel.unacked_index_key)
 
 
 def set_up(program) -> None:
