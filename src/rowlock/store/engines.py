@@ -6,13 +6,13 @@ opened by the given engine's creator and listeners, so they get the same TLS set
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import select
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from math import inf
@@ -20,7 +20,7 @@ from typing import Any
 
 from sqlalchemy import Dialect, Engine, create_engine, event
 from sqlalchemy.engine import URL, Connection
-from sqlalchemy.exc import ArgumentError, DisconnectionError
+from sqlalchemy.exc import ArgumentError, DisconnectionError, InvalidatePoolError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, create_async_engine
 from sqlalchemy.pool import AsyncAdaptedQueuePool, Pool, PoolProxiedConnection, QueuePool, reset_none
 
@@ -351,8 +351,12 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
         used = record.info.get(USED_AT)
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:
             return
-        with _discarded_on_error(engine, dbapi_connection):
+        try:
             alive = engine.dialect.do_ping(dbapi_connection)
+        except Exception as error:
+            if interrupt := interrupt_in(error, engine.dialect, dbapi_connection):
+                raise interrupt from interrupt.__cause__
+            raise DisconnectionError("an idle connection is gone") from error
         if not alive:
             raise DisconnectionError("an idle connection is gone")
 
@@ -380,18 +384,24 @@ def _listen_read_only(engine: Engine, db: SqlContext) -> None:
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
         if not may_be_read_only(db, record.info):
             return
+        is_new = USED_AT not in record.info
         try:
-            with _discarded_on_error(engine, dbapi_connection):
-                cursor = dbapi_connection.cursor()
-                cursor.execute(query)
-                (is_read_only,) = cursor.fetchone()
-                cursor.close()
-        except BaseException:
-            db.expire_connections()  # as for a statement: if one connection hangs, the others probably do too
+            cursor = dbapi_connection.cursor()
+            cursor.execute(query)
+            (is_read_only,) = cursor.fetchone()
+            cursor.close()
+        except asyncio.CancelledError:
+            db.expire_connections()  # if one connection hangs, the others probably do too
             raise
+        except Exception as error:
+            if interrupt := interrupt_in(error, engine.dialect, dbapi_connection):
+                raise interrupt from interrupt.__cause__
+            if is_new:
+                raise
+            raise InvalidatePoolError("the connection is gone") from error  # as after a statement that finds it so
         if not is_read_only:
             record.info[WRITABLE_AT] = time.monotonic()
-        elif USED_AT in record.info:  # a new connection may read, because there is no better one
+        elif not is_new:  # a new connection may read, because there is no better one
             raise DisconnectionError("the server is read-only")
 
     event.listen(engine, "checkout", taken)
@@ -400,17 +410,6 @@ def _listen_read_only(engine: Engine, db: SqlContext) -> None:
 def may_be_read_only(db: SqlContext, info: dict[Any, Any]) -> bool:
     """Return whether a connection's server must be asked again. A pooler chooses the server itself."""
     return not db.pooler and time.monotonic() - info.get(WRITABLE_AT, -inf) >= IDLE_BEFORE_CHECK
-
-
-@contextmanager
-def _discarded_on_error(engine: Engine, dbapi_connection: Any) -> Generator[None]:
-    """Make the pool replace the connection if a check at its checkout fails. An interrupt goes to the caller."""
-    try:
-        yield
-    except Exception as error:
-        if interrupt := interrupt_in(error, engine.dialect, dbapi_connection):
-            raise interrupt from interrupt.__cause__
-        raise DisconnectionError("the connection is gone") from error
 
 
 def _close_idle(engine: Engine, seconds: float) -> None:
