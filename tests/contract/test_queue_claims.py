@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Dead, Retry
-from rowlock.features.queue_tables.sql import due_index
+from rowlock.features.queue_tables.sql import candidates, due_index
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Raised, Returned
+from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Clock, SettleResult
 from support.databases import Database
 from support.jobtable import MovedClock, statements
@@ -23,6 +25,10 @@ from support.races import Blocker
 pytestmark = pytest.mark.rest
 
 AN_HOUR = timedelta(hours=1)
+
+
+class Region(Enum):
+    NORTH = 1
 
 
 @pytest.fixture(params=FORMS)
@@ -189,6 +195,30 @@ def test_rows_of_one_partition_do_not_overlap_in_a_process(live: Live, form: str
         assert bodies(first) == ["a1", "b1", "x", "y"]
         assert set(hand.end(first)) == {SettleResult.SETTLED}
         assert bodies(hand.take(9)) == ["a2", "b2"]
+
+
+@pytest.mark.core
+@pytest.mark.rest
+@pytest.mark.parametrize(
+    ("declared", "stored", "value"),
+    [
+        (sa.Integer(), sa.BigInteger(), 2**40),
+        (sa.String(20), sa.Integer(), 7),
+        (sa.Enum(Region, native_enum=False), sa.Enum(Region, native_enum=False), Region.NORTH),
+    ],
+    ids=["wider than declared", "not as declared", "enum"],
+)
+async def test_a_poll_leaves_out_a_running_partition(live: Live, declared: Any, stored: Any, value: Any) -> None:
+    # contract: Q9
+    mail = Queue(live, "lease", "partition", types={"partition": declared})
+    mail.execute("DROP TABLE mail")
+    table = mail.table.to_metadata(sa.MetaData())
+    table.c.partition.type = stored
+    mail.add("a", table=mail.make(table), partition=value)
+    with Hand(mail) as hand:
+        for running, is_due in ((set(), True), ({(value,)}, False)):
+            found = await live.store.aread(candidates.peek, hand.table_queue, Skip(mutex_keys=[running]))
+            assert found.due is is_due
 
 
 @pytest.mark.parametrize("token", [False, True], ids=["the deadline is the token", "token"])

@@ -208,8 +208,7 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
             continue
         nothing = [column.is_(None) for column in mutex_key if column.nullable]
         if len(mutex_key) == 1:
-            key = exactly(mutex_key[0])
-            yield sa.or_(*nothing, _not_in(key, [value[0] for value in values], key.type))
+            yield sa.or_(*nothing, _not_in(exactly(mutex_key[0]), [value[0] for value in values]))
         elif not mutex_key:  # all rows share one key
             yield sa.false()
         else:
@@ -218,12 +217,14 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
 
 
 def _id_not_in(queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
-    return _not_in(queue.id, ids, sa.BigInteger() if _are_integers(queue, ids) else queue.id.type)
+    kind: Any = sa.BigInteger() if _are_integers(queue, ids) else queue.id.type
+    return queue.id.not_in(sa.bindparam(None, ids, type_=kind, expanding=True))
 
 
-def _not_in(column: ColumnElement[Any], values: Sequence[Any], kind: Any) -> ColumnElement[bool]:
-    # SQLAlchemy would take the type from the first value, but a column on SQLite can hold values of several types.
-    return column.not_in(sa.bindparam(None, values, type_=kind, expanding=True))
+def _not_in(column: ColumnElement[Any], values: Sequence[Any]) -> ColumnElement[bool]:
+    # SQLAlchemy binds a list by the type of its first value, but a column on SQLite can hold values of several types.
+    kinds = dict.fromkeys(map(type, values))
+    return sa.and_(*(column.not_in([value for value in values if type(value) is kind]) for kind in kinds))
 
 
 def _skip_suspects(queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:

@@ -34,7 +34,8 @@ class TableDialect:
 
     def exactly(self, column: Column[Any]) -> ColumnElement[Any]:
         """Return the column for byte-wise comparison, ignoring its collation."""
-        return column
+        # The column in the database may be wider than its SQLAlchemy type.
+        return sa.type_coerce(column, sa.BigInteger()) if isinstance(column.type, sa.Integer) else column
 
     orders_nulls: ClassVar[bool] = False
     """Whether ORDER BY must also list leading index columns that are filtered with IS NULL, to use the index."""

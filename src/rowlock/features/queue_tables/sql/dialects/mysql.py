@@ -41,7 +41,7 @@ class MySQLTables(TableDialect):
     def exactly(self, column: Column[Any]) -> ColumnElement[Any]:
         if not isinstance(column.type, sa.String):
             return column
-        return sa.type_coerce(sa.cast(column, sa.LargeBinary()), sa.String())
+        return sa.type_coerce(sa.cast(column, sa.LargeBinary()), column.type)
 
     def by_index(self, statement: sa.Select[Any], table: sa.Table[Any], index: str | None) -> sa.Select[Any]:
         return (
