@@ -50,6 +50,18 @@ def in_litestar_behind_a_proxy(app: App) -> Any:
     return with_root_path
 
 
+def test_a_query_in_the_raw_path_is_no_part_of_the_path(tmp_path: Path) -> None:  # contract: D1
+    app = App(f"sqlite:///{tmp_path}/shop.db")
+    app.migrate()
+    dashboard = app.dashboard(authorize=by_name)
+
+    async def as_an_old_test_client(scope: Any, receive: Any, send: Any) -> None:
+        await dashboard(scope | {"raw_path": b"/?" + scope["query_string"]}, receive, send)
+
+    assert Visitor(as_an_old_test_client).get("/?from=mail").status_code == 200
+    app.close()
+
+
 @pytest.mark.parametrize("mount", [in_fastapi, in_starlette, in_litestar, in_litestar_behind_a_proxy])
 @pytest.mark.rest
 def test_every_link_stays_below_the_prefix(tmp_path: Path, mount: Callable[[App], Any]) -> None:  # contract: D1
