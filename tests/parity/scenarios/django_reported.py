@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from django.db import connection, transaction
 
-from parity.kit import note, noted, notes, outcome, scenario
+from parity.kit import note, noted, notes, outcome, scenario, until
 from parity.program import celery
 
 
@@ -43,7 +43,10 @@ def spoil(self, how):
 @scenario(["recovered", "recovered"])
 def a_retry_leaves_a_broken_transaction():
     """621"""
-    return [outcome(spoil.delay(how)) for how in ("aborted", "closed")]
+    results = [spoil.delay(how) for how in ("aborted", "closed")]
+    # With mysqlclient, Django can't roll back a closed connection. So that try fails after it has sent its retry.
+    until(lambda: all(result.successful() for result in results))
+    return [outcome(result) for result in results]
 
 
 @celery.task
