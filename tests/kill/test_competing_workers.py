@@ -11,8 +11,14 @@ from support.story import Table, complaints, logged
 
 
 # contract: C2, C3, C4, K1, K5
-@pytest.mark.parametrize(("workers", "records"), [(4, 500), pytest.param(16, 2000, marks=pytest.mark.slow)])
-def test_each_record_is_started_once(kill_kit, engine: sa.Engine, dialect: str, workers: int, records: int) -> None:
+@pytest.mark.parametrize(
+    ("workers", "records", "pool"),
+    # PostgreSQL allows 100 connections by default, which other tests share.
+    [(4, 500, None), pytest.param(16, 2000, 2, marks=pytest.mark.slow)],
+)
+def test_each_record_is_started_once(
+    kill_kit, engine: sa.Engine, dialect: str, workers: int, records: int, pool: int | None
+) -> None:
     kit = kill_kit(
         """
     def none(ctx: Context) -> None:
@@ -21,11 +27,13 @@ def test_each_record_is_started_once(kill_kit, engine: sa.Engine, dialect: str, 
     queues = [jobs.job(name=f"none {n}", queue=f"q{n}", max_attempts=3, timeout=30)(none) for n in range(3)]
     """,
         job={"workers": 10, "poll_ms": 50},
+        pool=pool,
     )
     queues, table = kit.module.queues, Table(engine)
-    started = [kit.start() for _ in range(workers)]
-    for worker in started:
-        worker.ready(60)
+    started = []
+    for _ in range(workers):  # one by one, or their imports would starve the other tests
+        started.append(kit.start())
+        started[-1].ready(60)
     for n, job in enumerate(queues):
         job.enqueue_many([None] * len(range(n, records, 3)))
     table.wait(lambda rows: all(row.state == "succeeded" for row in rows), 120, kit.story)

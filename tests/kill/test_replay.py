@@ -38,7 +38,7 @@ def test_a_killed_bulk_replay_is_completed_by_the_next(tmp_path: Path, database:
 
         command = [sys.executable, "-m", "rowlock", "jobs", "replay", "news:app", "--job", "a", "-y"]
         replay = subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "NEWS_URL": database.url})
-        wait_until(lambda: count() >= 2 * bulk.BATCH or replay.poll() is not None)
+        wait_until(lambda: count() >= 2 * bulk.BATCH or replay.poll() is not None, 120)
         replay.kill()
         replay.wait()
         states = [row.state for row in table.rows(ids)]

@@ -163,13 +163,14 @@ class KillKit:
         *,
         after: str = "",
         beside: bool = False,
+        pool: int | None = None,
         **settings: Any,
     ) -> None:
         """`after` is source code that needs `app`. `beside` lets workers detect dead workers on this host."""
         self.folder, self.database, self.url = folder, database, database.url
         self.name = f"app_{secrets.token_hex(4)}"
         self.workers: list[Worker] = []
-        settings = {"database": {"default": {}}, "runtime": {"mode": "worker"}, **settings}
+        settings = {"database": {"default": {"pool": pool} if pool else {}}, "runtime": {"mode": "worker"}, **settings}
         text = ("" if beside else ELSEWHERE) + HEADER + textwrap.dedent(source) + FOOTER.format(settings=settings)
         text += textwrap.dedent(after)
         (folder / f"{self.name}.py").write_text(text)

@@ -43,10 +43,10 @@ def spoil(self, how):
 @scenario(["recovered", "recovered"])
 def a_retry_leaves_a_broken_transaction():
     """621"""
-    results = [spoil.delay(how) for how in ("aborted", "closed")]
+    ids = [spoil.delay(how).id for how in ("aborted", "closed")]
     # With mysqlclient, Django can't roll back a closed connection. So that try fails after it has sent its retry.
-    until(lambda: all(result.successful() for result in results))
-    return [outcome(result) for result in results]
+    until(lambda: all(celery.AsyncResult(id).successful() for id in ids))  # one result object would keep the failure
+    return [outcome(celery.AsyncResult(id)) for id in ids]
 
 
 @celery.task
