@@ -26,7 +26,7 @@ def test_each_record_is_started_once(
 
     queues = [jobs.job(name=f"none {n}", queue=f"q{n}", max_attempts=3, timeout=30)(none) for n in range(3)]
     """,
-        job={"workers": 10, "poll_ms": 50},
+        job={"workers": 10, "poll_ms": 50 if workers == 4 else 1_000},  # quick polls of sixteen would starve the server
         pool=pool,
     )
     queues, table = kit.module.queues, Table(engine)
