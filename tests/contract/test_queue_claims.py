@@ -197,6 +197,23 @@ def test_rows_of_one_partition_do_not_overlap_in_a_process(live: Live, form: str
         assert bodies(hand.take(9)) == ["a2", "b2"]
 
 
+def test_a_slow_claim_goes_on_until_others_have_overtaken_it(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: C2
+    now = [0.0]
+    monkeypatch.setattr(candidates, "monotonic", lambda: now[0])
+    mail = Queue(live, "lease")
+    mail.add(*["a"] * 40)
+    with Hand(mail) as hand, live.store.engine().connect() as conn:
+        found = candidates.candidates(conn, live.store, hand.table_queue, Skip(), more=20)
+        assert next(found).id == 1
+        mail.execute("DELETE FROM mail WHERE id = 1")
+        now[0] += candidates.OVERTAKEN_CHECK_S
+        assert next(found).id == 2
+        mail.execute("DELETE FROM mail WHERE id <= 30")
+        now[0] += candidates.OVERTAKEN_CHECK_S
+        assert list(found) == []
+
+
 @pytest.mark.core
 @pytest.mark.rest
 @pytest.mark.parametrize(

@@ -37,10 +37,9 @@ def test_a_killed_bulk_replay_is_completed_by_the_next(tmp_path: Path, database:
             return sum(entry.count for entry in app.audit.list().items)
 
         command = [sys.executable, "-m", "rowlock", "jobs", "replay", "news:app", "--job", "a", "-y"]
-        replay = subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "NEWS_URL": database.url})
-        wait_until(lambda: count() >= 2 * bulk.BATCH or replay.poll() is not None, 120)
-        replay.kill()
-        replay.wait()
+        with subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "NEWS_URL": database.url}) as replay:
+            wait_until(lambda: count() >= 2 * bulk.BATCH or replay.poll() is not None, 120)
+            replay.kill()
         states = [row.state for row in table.rows(ids)]
         done = states.count("pending")
         assert 0 < done < 6_000

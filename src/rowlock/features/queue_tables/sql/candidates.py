@@ -28,6 +28,8 @@ MAX_SKIPPED = 512
 """Max running rows that the precompiled claim can exclude."""
 MAX_CANDIDATES = 8_192
 """Max candidates per read. If all of them are locked, the claim gives up."""
+OVERTAKEN_CHECK_S = 1.0
+"""How often a claim that is still trying candidates checks whether other workers have overtaken it."""
 
 
 class Candidate(NamedTuple):
@@ -146,10 +148,17 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
     """Yield due rows in claim order without locking them, at most one row per mutual exclusion key.
 
     Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
+    Stop if others finish the rows faster than the caller tries them, because it would trail them until its timeout.
     """
-    seen = skip.copy(len(queue.mutex_keys))
+    seen, check_at = skip.copy(len(queue.mutex_keys)), monotonic() + OVERTAKEN_CHECK_S
     for span in queue.due_index.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
-        yield from _of_span(conn, db, queue, seen, span, more=more)
+        for candidate in _of_span(conn, db, queue, seen, span, more=more):
+            if monotonic() >= check_at:
+                still_due = sa.select(queue.stored_id).where(by_ids_where(db, queue, [candidate.id], due(db, queue)))
+                if conn.execute(still_due).first() is None:
+                    return
+                check_at = monotonic() + OVERTAKEN_CHECK_S
+            yield candidate
 
 
 def _of_span(
