@@ -214,6 +214,24 @@ def test_a_slow_claim_goes_on_until_others_have_overtaken_it(live: Live, monkeyp
         assert list(found) == []
 
 
+def test_a_slow_read_does_not_end_a_claim(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: C2
+    now, read = [0.0], candidates.read_candidates
+    mail = Queue(live, "lease")
+    mail.add("a", "b")
+
+    def read_slowly(*arguments: Any) -> list[candidates.Candidate]:
+        found = read(*arguments)
+        mail.execute("DELETE FROM mail WHERE id = 1")
+        now[0] += candidates.OVERTAKEN_CHECK_S
+        return found
+
+    monkeypatch.setattr(candidates, "monotonic", lambda: now[0])
+    monkeypatch.setattr(candidates, "read_candidates", read_slowly)
+    with Hand(mail) as hand, live.store.engine().connect() as conn:
+        assert [each.id for each in candidates.candidates(conn, live.store, hand.table_queue, Skip(), more=2)] == [1, 2]
+
+
 @pytest.mark.core
 @pytest.mark.rest
 @pytest.mark.parametrize(

@@ -398,7 +398,7 @@ def _listen_read_only(engine: Engine, db: SqlContext) -> None:
                 raise interrupt from interrupt.__cause__
             if is_new:
                 raise
-            raise InvalidatePoolError("the connection is gone") from error  # as after a statement that finds it so
+            raise InvalidatePoolError("the connection is gone") from error  # so are the others, probably
         if not is_read_only:
             record.info[WRITABLE_AT] = time.monotonic()
         elif not is_new:  # a new connection may read, because there is no better one

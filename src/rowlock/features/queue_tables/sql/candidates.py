@@ -148,12 +148,14 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
     """Yield due rows in claim order without locking them, at most one row per mutual exclusion key.
 
     Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
-    Stop if others finish the rows faster than the caller tries them, because it would trail them until its timeout.
+    Stop once a check finds the next row no longer due. Otherwise a claim could trail a faster worker until its timeout.
     """
-    seen, check_at = skip.copy(len(queue.mutex_keys)), monotonic() + OVERTAKEN_CHECK_S
+    seen, check_at = skip.copy(len(queue.mutex_keys)), None
     for span in queue.due_index.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
         for candidate in _of_span(conn, db, queue, seen, span, more=more):
-            if monotonic() >= check_at:
+            if check_at is None:  # the time of the first read doesn't count, or a slow one could end every claim
+                check_at = monotonic() + OVERTAKEN_CHECK_S
+            elif monotonic() >= check_at:
                 still_due = sa.select(queue.stored_id).where(by_ids_where(db, queue, [candidate.id], due(db, queue)))
                 if conn.execute(still_due).first() is None:
                     return
