@@ -14,16 +14,19 @@ import sqlalchemy as sa
 
 from rowlock.errors import InvalidState, NotFound
 from rowlock.store import schema
+from support.kill import only_in_workers
 from support.story import mostly_slow
 from support.waiting import wait_until
 
-SOURCE = """
-import random
+QUICK_SWEEPS = """
 from rowlock.features.retention import sweeper
 from rowlock.features.retention import sweep_lease
 
 sweeper.FIRST_S, sweeper.LONGEST_PAUSE_S, sweeper.EVERY = 0.1, 0.3, timedelta(seconds=0.3)
 sweep_lease.LEASE = timedelta(seconds=1)
+"""
+SOURCE = """
+import random
 
 @jobs.job(name="work", max_attempts=6, timeout=1, backoff=Backoff(base=0.05, cap=0.1))
 def work(depth: int, ctx: Context) -> Dead | None:
@@ -89,7 +92,7 @@ def batch_of(row: Any) -> int:
 # contract: P3, L1
 @mostly_slow("postgresql")
 def test_every_callback_runs_once_with_the_right_counts(kill_kit: Any, engine: sa.Engine) -> None:
-    kit = kill_kit(SOURCE, job={"lease_ms": 1_000, "poll_ms": 20, "workers": 6})
+    kit = kill_kit(SOURCE, after=only_in_workers(QUICK_SWEEPS), job={"lease_ms": 1_000, "poll_ms": 20, "workers": 6})
     module, chance = kit.module, random.Random(7)
     operator = Operator(module.app, engine, chance)
     batches: list[int] = []

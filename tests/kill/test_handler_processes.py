@@ -13,7 +13,7 @@ import psutil
 import pytest
 import sqlalchemy as sa
 
-from support.kill import URL, is_gone
+from support.kill import URL, is_gone, only_in_workers
 from support.secured import secured
 from support.story import Table, all_on_sqlite, mostly_slow
 from support.waiting import wait_until
@@ -260,12 +260,11 @@ from rowlock.worker.handler_processes.process import HandlerProcess
 async def answered(self):
     return True
 
-HandlerProcess.ping = answered
-
 @jobs.job(name="work", max_attempts=1, timeout=60, executor="process")
 def work(ctx: Context) -> None:
     note("work", ctx)
 """,
+        after=only_in_workers("HandlerProcess.ping = answered"),
         job=JOB,
     )
     kit.module.work.enqueue()

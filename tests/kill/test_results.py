@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from support.databases import Database
+from support.kill import only_in_workers
 from support.waiting import wait_until
 
 SOURCE = """
@@ -22,8 +23,7 @@ def close(self, how):
         note("ended", self.context())
         return
     end(self, how)
-attempt.Attempt.close = close
-"""
+""" + only_in_workers("attempt.Attempt.close = close")
 
 
 # contract: P1, L1

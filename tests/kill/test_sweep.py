@@ -9,7 +9,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from rowlock.store import schema
-from support.kill import KillKit
+from support.kill import KillKit, only_in_workers
 from support.story import mostly_slow
 from support.waiting import wait_until
 
@@ -17,13 +17,10 @@ SOURCE = """
 from rowlock.features.retention import sweeper
 from rowlock.features.retention import sweep_lease
 
-sweeper.FIRST_S = 0.1
-sweep_lease.LEASE = timedelta(seconds=2)
-
 @jobs.job(name="work", max_attempts=3, timeout=30)
 async def work(ctx: Context) -> None:
     note("ran", ctx)
-"""
+""" + only_in_workers("sweeper.FIRST_S, sweep_lease.LEASE = 0.1, timedelta(seconds=2)")
 
 
 @mostly_slow("mariadb")

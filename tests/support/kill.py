@@ -151,6 +151,11 @@ class Worker:
         return f"{' '.join(self.command[1:])} (pid {self.pid}) printed:\n{self.stderr}"
 
 
+def only_in_workers(source: str) -> str:
+    """Guard source code that patches Rowlock, so that importing `KillKit.module` doesn't patch it for later tests."""
+    return f"\nif os.getpid() != {os.getpid()}:\n{textwrap.indent(source, '    ')}\n"
+
+
 class KillKit:
     """A generated application that worker processes run. `module` imports it into the test."""
 
