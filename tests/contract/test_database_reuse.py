@@ -34,8 +34,8 @@ def test_a_reset_removes_rows_and_tables_and_restarts_ids(database: Database, re
 def test_a_changed_catalog_prevents_reuse(database: Database, reusable: Reusable) -> None:
     for ddl in (
         "CREATE INDEX extra ON rowlock_pause (paused_at)",
-        "ALTER TABLE rowlock_pause RENAME COLUMN paused_at TO since",
-        "ALTER TABLE rowlock_pause ADD CHECK (queue <> 'mail')",
+        "ALTER TABLE rowlock_pause RENAME COLUMN queue TO name",
+        "ALTER TABLE rowlock_pause ADD CHECK (name <> 'mail')",
         "CREATE VIEW pauses AS SELECT 1 AS one",
     ):
         with database.connect() as conn:
