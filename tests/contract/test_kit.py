@@ -23,7 +23,7 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.claim import claim
 from rowlock.testing import KitError, TestApp, fault, servers
 from rowlock.worker.registry import JobRegistry
-from support import middleware
+from support import databases, middleware
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -451,6 +451,33 @@ def test_a_given_engine_is_migrated_and_empty(news: News, engine: sa.Engine) -> 
             raise ZeroDivisionError
         assert t.drain() == 1
         assert news.ran == [(2, 1)]
+
+
+@pytest.mark.core
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite closes no connection")
+def test_a_case_outlasts_its_idle_connections(
+    news: News, database: databases.Database, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: X1
+    publish = declared(news)
+    with news.case(engine=engine) as t:
+        publish.enqueue(Article(1))
+        assert t.drain() == 1
+        database.disconnect()  # as MySQL does while the test stands at a breakpoint
+        monkeypatch.setattr("rowlock.store.engines.IDLE_BEFORE_CHECK", 0)
+        publish.enqueue(Article(2))
+        assert t.drain() == 1
+
+
+@pytest.mark.core
+async def test_a_case_takes_concurrent_async_calls(news: News, engine: sa.Engine) -> None:
+    # contract: X1
+    publish = declared(news)
+    async with news.case(engine=engine) as t:
+        await asyncio.gather(*(publish.aenqueue(Article(number)) for number in range(20)))
+        await asyncio.gather(*(publish.using(key=f"k{number // 2}").aenqueue(Article(number)) for number in range(20)))
+        await asyncio.gather(*(t.jobs.acancel(job.record.id) for job in t.enqueued(publish)[:10]))
+        assert await t.adrain() == 20
 
 
 async def test_the_kit_accepts_an_async_engine(news: News, async_engine: Any) -> None:

@@ -3,6 +3,8 @@
 Passing work to a thread is much cheaper than an async driver. The number of commits limits the speed of SQLite. So
 functions that wait at the same time (a claim, a settlement, enqueues) share one write transaction, each in its own
 savepoint.
+
+The test kit uses this thread for servers, too. There, each function runs alone, on a connection from the pool.
 """
 
 from __future__ import annotations
@@ -93,6 +95,8 @@ class WriterThread:
                 if conn is None or conn.closed or conn.invalidated:
                     conn = self._connect()
                 self._perform(conn, tasks)
+                if self._db.dialect.has_server:
+                    conn.close()  # only the pool notices that the server has closed an idle connection
             except BaseException as error:  # noqa: BLE001 - pass any error to the callers, and keep the thread alive
                 for task in tasks:
                     _answer(task, None, error)
@@ -108,7 +112,8 @@ class WriterThread:
         if first is None:
             return [], False
         tasks = [first]
-        while first.kind is not Kind.READ and len(tasks) < MAX_TOGETHER:
+        most = MAX_TOGETHER if self._db.dialect.one_writer and first.kind is not Kind.READ else 1
+        while len(tasks) < most:
             try:
                 following = self._queue.get_nowait()
             except queue.Empty:
