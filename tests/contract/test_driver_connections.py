@@ -144,7 +144,7 @@ async def connect(driver: str, url: sa.URL, *, autocommit: bool = False) -> Asyn
         codecs = dict(pytest.importorskip(f"{driver}.converters").conversions)
         del codecs[12]  # DATETIME
         cursor = pytest.importorskip(f"{driver}.cursors").SSDictCursor
-        raw = module.connect(**options, autocommit=autocommit, cursorclass=cursor, conv=codecs)
+        raw = module.connect(**options, autocommit=autocommit, cursorclass=cursor, conv=codecs, use_unicode=False)
     try:
         yield Caller(raw, driver)
     finally:
@@ -363,6 +363,17 @@ async def test_pipeline_mode_is_refused(send: Any, caller: Any) -> None:
     async with caller() as own:
         with own.raw.pipeline(), pytest.raises(ConnectionTypeError, match="pipeline"):
             await own.enqueue(send)
+        assert (await own.enqueue(send)).created
+
+
+@drivers(postgresql=["psycopg", "psycopg-async"])
+async def test_a_connection_without_an_encoding_is_refused(send: Any, caller: Any) -> None:
+    # contract: E2 Z1
+    async with caller() as own:
+        await own.sql("SET client_encoding = SQL_ASCII")
+        with pytest.raises(ConnectionTypeError):
+            await own.enqueue(send)
+        await own.sql("SET client_encoding = UTF8")
         assert (await own.enqueue(send)).created
 
 

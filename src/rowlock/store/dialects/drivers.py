@@ -109,7 +109,7 @@ class _Sqlite(Driver):
 
 
 class _PyMySQL(Driver):
-    package, decoders = "pymysql", "decoders"
+    package = "pymysql"
 
     def __init__(self, raw: Any) -> None:
         super().__init__(raw)
@@ -120,14 +120,24 @@ class _PyMySQL(Driver):
         return self.driver_connection.get_autocommit()
 
     def run(self, *statement: Any) -> Rows:
-        raw, usual = self.driver_connection, import_module(f"{self.package}.converters").conversions
-        decoders = getattr(raw, self.decoders) | {kind: usual[kind] for kind in (3, 8, 12)}  # INT, BIGINT, DATETIME
-        cursor = raw.cursor(import_module(f"{self.package}.cursors").Cursor)
-        return self._fetch(cursor, *statement, **{self.decoders: decoders})
+        usual = import_module(f"{self.package}.converters").conversions
+        decoders = {kind: usual[kind] for kind in (3, 8, 12)}  # INT, BIGINT, DATETIME
+        cursor = self.driver_connection.cursor(import_module(f"{self.package}.cursors").Cursor)
+        return self._fetch(cursor, *statement, **self._decoding(decoders))
+
+    def _decoding(self, decoders: dict[int, Any]) -> dict[str, Any]:
+        """Return the attributes with which the connection uses these decoders, and returns text as `str`."""
+        return {"decoders": self.driver_connection.decoders | decoders, "use_unicode": True}
 
 
 class _MySQLClient(_PyMySQL):
-    package, decoders = "MySQLdb", "converter"
+    package = "MySQLdb"
+
+    @override
+    def _decoding(self, decoders: dict[int, Any]) -> dict[str, Any]:
+        by_flag = ((128, bytes), (None, str))  # 128 is a column's BINARY flag
+        strings = dict.fromkeys(range(249, 255), by_flag)  # the sizes of TEXT and BLOB, VARCHAR and CHAR
+        return {"converter": self.driver_connection.converter | decoders | strings}
 
 
 class _Psycopg2(Driver):
@@ -156,6 +166,11 @@ class _Psycopg(_Psycopg2):
             raise ConnectionTypeError(
                 "The connection is in pipeline mode, but Rowlock needs each result at once. Enqueue before or after "
                 "the pipeline, in the same transaction."
+            )
+        if self.driver_connection.info.encoding == "ascii":
+            raise ConnectionTypeError(
+                "The connection's encoding is SQL_ASCII, so psycopg returns text as bytes. Connect with "
+                'client_encoding="UTF8".'
             )
         return _psycopg_cursor(name)(self.driver_connection, row_factory=import_module("psycopg.rows").tuple_row)
 
