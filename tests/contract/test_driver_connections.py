@@ -293,6 +293,25 @@ async def test_a_session_that_switches_to_other_tables_is_refused(send: Any, cal
         await own.end("rollback")
 
 
+@drivers(mariadb=MYSQL, mysql=MYSQL)
+@pytest.mark.parametrize("setting", ["NAMES latin1", "character_set_connection = latin1"])
+async def test_a_session_that_changes_its_character_set_loses_no_character(
+    send: Any, caller: Any, database: Database, setting: str
+) -> None:
+    # contract: W3 E4
+    long = TEXT.ljust(200_000)
+    async with caller() as own:
+        await own.call(send.using(own.raw), "enqueue", long)
+        await own.sql(f"SET {setting}")
+        await own.call(send.using(own.raw), "enqueue", long)
+        keyed = await own.enqueue(send, key=TEXT)
+        assert (await own.enqueue(send, key=TEXT)).id == keyed.id
+        await own.end("commit")
+    with database.connect() as conn:
+        payloads = conn.exec_driver_sql("SELECT payload FROM rowlock_job ORDER BY id").scalars()
+        assert [json.loads(payload)["text"].rstrip() for payload in payloads] == [TEXT] * 3
+
+
 @drivers(postgresql=POSTGRESQL + POOLED, mariadb=MYSQL, mysql=MYSQL)
 async def test_a_busy_key_leaves_the_transaction_usable(
     app: App, send: Any, caller: Any, engine: sa.Engine, database: Database

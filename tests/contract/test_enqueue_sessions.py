@@ -171,11 +171,13 @@ async def test_no_character_is_lost_in_a_session_of_a_legacy_character_set(
 
 
 @MARIADB
+@pytest.mark.parametrize("setting", ["NAMES latin1", "character_set_connection = latin1"])
 def test_an_engine_of_a_legacy_character_set_is_refused_for_rowlocks_own_work(
-    app_factory: AppFactory, database: Database
+    app_factory: AppFactory, database: Database, setting: str
 ) -> None:
     # contract: W3, Z1
-    old = sa.create_engine(database.sync_url.update_query_dict({"charset": "latin1"}))
+    old = sa.create_engine(database.sync_url)
+    sa.event.listen(old, "connect", lambda raw, _: raw.query(f"SET {setting}"))
     with pytest.raises(UnsupportedDatabase, match="charset=utf8mb4"):
         app_factory(url=old)
     old.dispose()

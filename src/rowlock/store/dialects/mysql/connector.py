@@ -67,7 +67,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     def detect_dialect(self, connection: Any) -> str:
         cursor = connection.cursor()
-        cursor.execute("SELECT VERSION(), @@character_set_client")
+        cursor.execute(f"SELECT VERSION(), {server.CHARSET}")
         version, charset = cursor.fetchone()
         cursor.close()
         if charset != "utf8mb4":

@@ -99,9 +99,10 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         statement, params = sql.insert(
             rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db, database
         )
-        if not sql.is_ascii(params) and not server.uses_utf8mb4(conn):
-            return sql.as_bytes(statement, params)
-        return statement, params
+        # Hex digits are safe in any session, but twice as long. Only a long statement is worth a query to avoid them.
+        if sql.is_ascii(params) or (sql.may_be_long(params, len(rows)) and server.uses_utf8mb4(conn)):
+            return statement, params
+        return sql.as_bytes(statement, params)
 
     def _refuse_long(self, conn: Connection, db: DialectContext, row: NewJob) -> None:
         size, longest = sql.size_of(*self._insert(conn, db, [row]), 1), server.longest_statement(conn)
@@ -136,8 +137,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         found: Found = []
         at_once = max(1, MAX_VALUES // len(jobs))
         for part in batched(keys, at_once):
-            active = [server.active_key(job, key) for job in jobs for key in part]
-            marks = ",".join(["%s"] * len(active))
+            active = [server.active_key(job, key).hex() for job in jobs for key in part]
+            marks = ",".join(["UNHEX(%s)"] * len(active))  # `as_bytes` says why plain bytes aren't safe
             rows = conn.exec_driver_sql(
                 f"SELECT active_key, id, state FROM rowlock_job {BY_KEY} WHERE active_key IN ({marks}) {locking}",
                 tuple(active),
@@ -149,7 +150,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     def find_recent(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
-        wanted = [server.active_key(job, key) for job in jobs for key in keys]
+        wanted = [server.active_key(job, key).hex() for job in jobs for key in keys]
         found: Found = []
         for part in batched(wanted, MAX_PROBES):
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}

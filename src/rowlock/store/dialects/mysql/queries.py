@@ -246,7 +246,7 @@ def find_recent(keys: int, now: str) -> str:
     """Build a query for each key's latest succeeded job. One subquery per key avoids reading older jobs."""
     probes = " UNION ALL ".join(
         f"(SELECT done_key, id, state, created_at FROM rowlock_job FORCE INDEX (rowlock_job_done_key)"
-        f" WHERE done_key = :key{n} ORDER BY created_at DESC LIMIT 1)"
+        f" WHERE done_key = UNHEX(:key{n}) ORDER BY created_at DESC LIMIT 1)"
         for n in range(keys)
     )
     return (
