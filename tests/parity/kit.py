@@ -14,6 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import psutil
+
 from parity.program import FOLDER
 
 PATIENCE_S = 60
@@ -118,6 +120,16 @@ class Process:
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
+        # The children share the worker's sockets. Until the last has ended, Redis can still send a task there.
+        assert until(lambda: not _group_lives(self.process.pid)), "the children didn't end"
+
+
+def _group_lives(group: int) -> bool:
+    for process in psutil.process_iter():
+        with suppress(ProcessLookupError, psutil.NoSuchProcess):
+            if os.getpgid(process.pid) == group and process.status() != psutil.STATUS_ZOMBIE:
+                return True
+    return False
 
 
 running: list[Process] = []
