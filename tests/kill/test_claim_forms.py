@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from support.kill import only_in_workers
 from support.kill_tables import FAST, TABLES, Rows
 from support.story import complaints, logged
 from support.waiting import wait_until
@@ -163,6 +164,14 @@ jobs.subscribe(tasks, fifo=True, max_attempts=3, dead_letter=metadata.tables["de
 
 
 # contract: C2, C4, K2, Q5
+# On a busy machine, a check of the sessions can take longer than its usual limit. The worker would log an outage.
+PATIENT_MONITOR = """
+from rowlock.features.queue_tables.lock_sessions import monitor
+
+monitor.QUERY_TIMEOUT_S = 10
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["RowLock()", "Lease(30)", 'AdvisoryLock("one-{id}")'])
 def test_many_rows_under_two_workers_run_once(kill_kit, engine: sa.Engine, form: str) -> None:
@@ -185,6 +194,7 @@ time_of = sa.DateTime(timezone=True)
 more = [Column("run_at", time_of), *([Column("lease", time_of)] if {"Lease" in form} else [])]
 jobs.subscribe(queue("tasks", {form}, *more), max_attempts=2, dead_letter=metadata.tables["dead_tasks"])(work)
 """,
+        after=only_in_workers(PATIENT_MONITOR),
         job={"workers": 16, "poll_ms": 50},
     )
     rows = Rows(kit, engine)

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from rowlock import Context, JobGroup
 from support.databases import Database
-from support.kill import Worker
+from support.kill import Worker, only_in_workers
 from support.story import Table, complaints, mostly_slow
 from support.waiting import Signal, wait_until
 
@@ -171,7 +171,7 @@ def test_memory_does_not_grow_with_the_number_of_records(kill_kit, engine: sa.En
     def fails(input: Input) -> None:
         raise ValueError(input.n)
     """,
-        after="import logging; logging.getLogger('rowlock').setLevel('CRITICAL')",
+        after=only_in_workers("import logging; logging.getLogger('rowlock').setLevel('CRITICAL')"),
         job={"workers": 100, "poll_ms": 50},
     )
     module, total = kit.module, 300_000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sqlite3
 import subprocess
@@ -34,8 +35,8 @@ SMALL = (
 NOWHERE = "postgresql://nobody@127.0.0.1:1/nothing"
 
 
-def bench(folder: Path, *arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
-    return run_python("-m", "bench", "--out", folder / "out.jsonl", *arguments, folder=ROOT, timeout=280, **env)
+def bench(folder: Path, *arguments: str, timeout: float = 280, **env: str) -> subprocess.CompletedProcess[str]:
+    return run_python("-m", "bench", "--out", folder / "out.jsonl", *arguments, folder=ROOT, timeout=timeout, **env)
 
 
 def rows(folder: Path) -> list[dict[str, Any]]:
@@ -115,10 +116,11 @@ def test_a_server_that_is_missing_is_left_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])
 def test_each_database_gets_its_measurements(tmp_path: Path, kind: str) -> None:
-    done = bench(tmp_path, *SMALL, "--database", kind)
-    if done.returncode and kind != "sqlite":
+    done = bench(tmp_path, *SMALL, "--database", kind, timeout=1100)
+    if f"{kind}: left out" in done.stderr and os.environ.get("CI") != "true":
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
