@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import importlib.metadata
 import importlib.util
 import os
@@ -523,6 +524,28 @@ async def test_a_callers_aiomysql_that_cannot_send_bytes_is_refused_by_name(
         with pytest.raises(UnsupportedDatabase, match="aiomysql"):
             await ping.using(conn, key="a").aenqueue()
     await app.aclose()
+
+
+@pytest.mark.parametrize("dialect", SERVERS[1:])
+async def test_a_login_that_is_cancelled_as_its_handshake_ends_breaks_no_other(
+    dialect: str, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: C8
+    protocol = asyncio.sslproto.SSLProtocol
+    complete = protocol._on_handshake_complete
+
+    def cancel_first(*arguments: Any) -> None:
+        monkeypatch.setattr(protocol, "_on_handshake_complete", complete)
+        login.cancel()
+        asyncio.get_running_loop().call_soon(complete, *arguments)
+
+    async with opened(plain(secured(dialect).new_url())) as app:
+        db = app.databases["default"]
+        monkeypatch.setattr(protocol, "_on_handshake_complete", cancel_first)
+        login = asyncio.create_task(db.arun(is_encrypted))
+        with pytest.raises(asyncio.CancelledError):
+            await login
+        assert await db.arun(is_encrypted)
+    gc.collect()  # an unclosed transport warns
 
 
 # --- last, because it restarts the servers --------------------------------------------------------------------

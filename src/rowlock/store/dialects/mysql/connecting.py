@@ -10,6 +10,9 @@ import asyncio
 import importlib
 import importlib.util
 import inspect
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -17,6 +20,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.store import sockets
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 
@@ -157,7 +161,11 @@ def _asyncmy_class(mode: Mode) -> Any:
             if _goes_without_tls(mode, self.server_capabilities):
                 self._ssl_context = None
                 self._client_flag &= ~CLIENT_SSL
-            await base._request_authentication(self)  # noqa: SLF001
+            log_in = partial(base._request_authentication, self)  # noqa: SLF001
+            if self._ssl_context and (transport := getattr(self, "_transport", None)) and not transport.is_closing():
+                await _shut_on_cancel(self, log_in)
+            else:
+                await log_in()
 
         def close(self: Any) -> None:
             # Closing TLS waits for the server's answer, so an event loop that ends now would leave the socket open.
@@ -166,3 +174,22 @@ def _asyncmy_class(mode: Mode) -> Any:
             base.close(self)
 
     return Connection
+
+
+async def _shut_on_cancel(connection: Any, log_in: Callable[[], Awaitable[None]]) -> None:
+    """Log in. If the caller is cancelled, end the login by shutting down its socket.
+
+    If asyncmy is cancelled as a TLS handshake ends, it closes a socket that the event loop still watches. The next
+    connection that gets the same file descriptor then hangs.
+    """
+    with sockets.socket_of(connection) as link:
+        login = asyncio.ensure_future(log_in())
+        try:
+            await asyncio.wait([login])
+        except asyncio.CancelledError:
+            with suppress(OSError):  # the server has closed it
+                link.shutdown(socket.SHUT_RDWR)
+            with suppress(Exception):
+                await login
+            raise
+    await login
