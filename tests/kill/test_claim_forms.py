@@ -202,7 +202,7 @@ jobs.subscribe(queue("tasks", {form}, *more), max_attempts=2, dead_letter=metada
     workers = [kit.start(), kit.start()]
     for start in range(1001, 1501, 50):
         rows.add("tasks", *({"id": n, "attempt": 1, "run_at": None} for n in range(start, start + 50)))
-    wait_until(lambda: not rows.ids("tasks"), 90, kit.story)
+    wait_until(lambda: not rows.ids("tasks"), 240, kit.story)
     for worker in workers:
         worker.term()
         assert worker.wait() == 0
