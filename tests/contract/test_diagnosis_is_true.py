@@ -115,10 +115,11 @@ async def test_a_job_waits_for_what_is_named_and_for_nothing_else(shop: Shop) ->
             (limited, Reason.LIMITED, shop.released["slow limit"].set),
         ):
             await shop.passes_over(job)
-            assert shop.why(job).reason is reason
+            # On the loop, this would freeze a claim that has the limit lock, and then report that.
+            assert (await asyncio.to_thread(shop.why, job)).reason is reason
             remedy()
             assert (await shop.ended(job)).state == "succeeded"
-        assert shop.problems() == set()
+        assert await asyncio.to_thread(shop.problems) == set()
 
 
 async def test_a_paused_or_unserved_queue_starts_nothing(shop: Shop) -> None:

@@ -32,14 +32,17 @@ async def wait_until_async(
     """`wait_until` on an event loop; the predicate may be a plain function or a coroutine function."""
     start = time.monotonic()
     while True:
+        asked_at = time.monotonic()
         answer = predicate()
+        blocked_s = time.monotonic() - asked_at
         if isinstance(answer, Awaitable):
             answer = await answer
         if answer:
             return answer
         if time.monotonic() > start + timeout:
             raise TookTooLong(_sentence(predicate, answer, timeout, what))
-        await asyncio.sleep(_pause(start))
+        # A plain predicate stops a worker on this loop, and may even wait for its locks. Leave it half of the time.
+        await asyncio.sleep(max(_pause(start), blocked_s))
 
 
 def _pause(start: float) -> float:
