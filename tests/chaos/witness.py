@@ -21,6 +21,9 @@ def log_settlement(event: Event) -> None:
     fields = {"name": event.job, "job_id": event.id, "attempt": event.attempt, "state": event.state}
     log().write("settled", worker=worker_pid(), **fields)
 
+LOOP_TURNS = 5
+"""A statement takes several turns of the event loop. A single turn can be quick in a worker that is seconds behind."""
+
 
 @asynccontextmanager
 async def probing() -> AsyncIterator[None]:
@@ -36,6 +39,13 @@ async def probing() -> AsyncIterator[None]:
         stop.set()
 
 
+def _answer_after(turns: int, answered: threading.Event) -> None:
+    if turns > 1:
+        asyncio.get_running_loop().call_soon(_answer_after, turns - 1, answered)
+    else:
+        answered.set()
+
+
 def _probe(loop: asyncio.AbstractEventLoop, stop: threading.Event) -> None:
     from chaos.targets import create_engine  # a slow import, which handler processes don't need
 
@@ -46,6 +56,6 @@ def _probe(loop: asyncio.AbstractEventLoop, stop: threading.Event) -> None:
         with suppress(sa.exc.SQLAlchemyError, RuntimeError), engine.connect() as connection:  # or the loop is closed
             connection.execute(beat)
             answered = threading.Event()
-            loop.call_soon_threadsafe(answered.set)
+            loop.call_soon_threadsafe(_answer_after, LOOP_TURNS, answered)
             answered.wait()
             log().write("beat", worker=worker_pid(), host=config.host)
