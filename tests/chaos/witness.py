@@ -14,15 +14,15 @@ from chaos.handlers import log, worker_pid
 from chaos.tables import probes, tickets
 from rowlock import Event
 
+LOOP_TURNS = 5
+"""A statement takes several turns of the event loop. A single turn can be quick in a worker that is seconds behind."""
+
 
 def log_settlement(event: Event) -> None:
     if event.job == f"{tickets.name}/ours":  # its rows have ids of their own, and a spot check judges them
         return
     fields = {"name": event.job, "job_id": event.id, "attempt": event.attempt, "state": event.state}
     log().write("settled", worker=worker_pid(), **fields)
-
-LOOP_TURNS = 5
-"""A statement takes several turns of the event loop. A single turn can be quick in a worker that is seconds behind."""
 
 
 @asynccontextmanager
