@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable
@@ -107,7 +108,8 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
         worker.ready(60).term()  # a worker that has only just started doesn't handle signals yet
     assert [worker.wait() for worker in workers] == [0] * 4
     # No claim has met an error. A renewal times out after a second, which a busy machine can exceed.
-    assert not [line for line in logged(kit.workers, "WARNING", "is failing") if "(renewer: TimeoutError" not in line]
+    failures = logged(kit.workers, "WARNING", "is failing")
+    assert not [line for line in failures if not re.search(r"\(renewer: .*TimeoutError", line)]
     effects = kit.effects()
     spans = spans_of(effects, killed)
     for attribute, most in (("lock", 1), ("partner", AT_ONCE)):
