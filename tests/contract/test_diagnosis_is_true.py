@@ -21,7 +21,7 @@ from rowlock.types import Explanation, Reason
 from rowlock.worker.registry import JobRegistry
 from support.databases import Database
 from support.live import Live
-from support.waiting import Signals, wait_until_async
+from support.waiting import Signals, wait_until, wait_until_async
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 RUNNING = {"state": "running", "attempt": 1, "token": "t", "claimed_at": PAST, "lease_expires_at": PAST}
@@ -40,7 +40,7 @@ class Shop(Live):
                 await ctx.asleep("nap", "1h")
             self.started.append(name)
             if name.startswith("slow"):
-                await self.released[name].wait_async()
+                await self.released[name].wait_async(55)  # for most of the job's timeout
 
         def declare(name: str, **options: Any) -> Any:
             return self.jobs.job(name=name, max_attempts=9, timeout=60, **options)(work)
@@ -107,7 +107,8 @@ async def test_a_job_waits_for_what_is_named_and_for_nothing_else(shop: Shop) ->
         await wait_until_async(lambda: len(shop.started) == 2 and shop.why(sleeps).reason is Reason.IN_STEP)
         assert shop.why(first).reason is Reason.HELD
         locked, limited = shop.locked.enqueue("locked"), shop.limited.enqueue("limited")
-        await wait_until_async(lambda: {"held_lock", "full_limit"} <= shop.problems())
+        # On the loop, a diagnosis would freeze a claim that has the limit lock, and then wait for it.
+        await asyncio.to_thread(wait_until, lambda: {"held_lock", "full_limit"} <= shop.problems())
         for job, reason, remedy in (
             (later, Reason.NOT_DUE, lambda: shop.app.jobs.run_now(later.id)),
             (sleeps, Reason.IN_STEP, lambda: shop.app.jobs.run_now(sleeps.id)),
@@ -115,7 +116,6 @@ async def test_a_job_waits_for_what_is_named_and_for_nothing_else(shop: Shop) ->
             (limited, Reason.LIMITED, shop.released["slow limit"].set),
         ):
             await shop.passes_over(job)
-            # On the loop, this would freeze a claim that has the limit lock, and then report that.
             assert (await asyncio.to_thread(shop.why, job)).reason is reason
             remedy()
             assert (await shop.ended(job)).state == "succeeded"
