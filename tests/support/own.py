@@ -153,7 +153,7 @@ class OwnServer:
         raise CannotStart(f"{self.scheme} does not run as root, and there is no user {' or '.join(self.users)}")
 
     def _as_user(self) -> dict[str, object]:
-        # A starting MariaDB or MySQL deletes all temporary tables in TMPDIR, also those of other servers.
+        # A starting MariaDB deletes all temporary tables in TMPDIR, also those of other servers.
         env = {**os.environ, "HOME": str(self.folder), "TMPDIR": str(self.folder), "LC_ALL": "C"}
         here: dict[str, object] = {"cwd": self.folder, "env": env}
         if self.user:
