@@ -24,12 +24,13 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import busy, citus, own, ready, reuse, servers, suites
+from support import alone, busy, citus, own, ready, reuse, servers, suites
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
 from support.leaks import LeakWatch
 from support.suites import DIALECTS
+from support.waiting import BOUND
 
 IN_CI = os.environ.get("CI") == "true"
 WATCHED = ("contract", "races")  # folders whose tests are checked for leaks
@@ -63,6 +64,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.basetemp is None:
         folder = config.option.basetemp = tempfile.mkdtemp(prefix="rl-tests-", dir=own.scratch())
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
+    config.pluginmanager.register(alone)
     config.option.loadscopereorder = False  # pytest-xdist would sort the files by their number of tests
     logging.getLogger("asyncio").addFilter(_is_not_a_cancelled_connect)
 
@@ -319,6 +321,12 @@ def nothing_armed() -> Iterator[None]:
     yield
     fault_points.disarm()
     busy.unwatch()
+
+
+@pytest.fixture
+def unhurried_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a shutdown wait until the handlers that it has interrupted have ended, instead of for one second."""
+    monkeypatch.setattr("rowlock.worker.worker.CUT_OFF_S", BOUND)
 
 
 @pytest.fixture

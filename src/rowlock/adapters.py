@@ -12,7 +12,6 @@ from typing import Any, Unpack, cast
 from msgspec.structs import replace
 
 from rowlock.app import App
-from rowlock.connections import Async, Sync
 from rowlock.errors import DeclarationError
 from rowlock.model.enqueue_options import NOTES_QUEUE, TASK_HEADER
 from rowlock.model.job import Call, Job
@@ -24,11 +23,12 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import read_parameters
 from rowlock.model.source_location import site_of_function
 from rowlock.store.admin.records import JobRecord, unfinished
-from rowlock.store.targets import given_engines
+from rowlock.store.connections.caller import AMBIENT, Async, Sync
+from rowlock.store.connections.targets import given_engines
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.handler_processes.messages import Ended as PortableError
-from rowlock.worker.host import Host, HostedAttempt, cover_time_limit, lease_left_s
+from rowlock.worker.host import Host, HostedAttempt, cover_time_limit, lease_left_s, outlast_lease, since_outage_s
 
 __all__ = [
     "NOTES_QUEUE",
@@ -43,12 +43,15 @@ __all__ = [
     "add_problems",
     "cover_time_limit",
     "declare_task",
+    "has_unfinished",
     "hosting",
     "joined_connection",
     "lease_left_s",
+    "outlast_lease",
     "prepare_process",
     "run_worker",
     "set_defaults",
+    "since_outage_s",
     "undeclare",
     "unfinished_jobs",
     "with_new_key",
@@ -171,8 +174,8 @@ def run_worker(app: App, host: Host) -> None:
 def prepare_process(app: App, *, pool: int | None = None) -> None:
     """Set up the sync connections of a process that belongs to a host, before it runs a task or a worker.
 
-    Those to a server are closed within a second of their use, because other processes may need them. Those to a URL
-    ignore later changes of the working directory and of libpq's environment variables.
+    Those to a server are closed within a second of their use, or ten after a slow login, because other processes may
+    need them. Those to a URL ignore later changes of the working directory and of libpq's environment variables.
 
     Args:
         app: The application.
@@ -186,12 +189,12 @@ def prepare_process(app: App, *, pool: int | None = None) -> None:
     app.close()
 
 
-def joined_connection(app: App, job: Job[Any, Any]) -> Sync | Async | None:
+def joined_connection(app: App, job: Job[Any, Any] | None = None) -> Sync | Async | None:
     """Return the session or connection that an enqueue joins here: that of `app.bind`, or of a transactional handler.
 
     Args:
         app: The application.
-        job: The job that would be enqueued.
+        job: The job that would be enqueued. By default, any job of the default database.
 
     Returns:
         A value for `connection=`, or None if there is none. Django's connection is joined without being named.
@@ -199,7 +202,9 @@ def joined_connection(app: App, job: Job[Any, Any]) -> Sync | Async | None:
     Raises:
         WrongDatabase: The running transactional handler works in another database than the job's.
     """
-    return cast("Sync | Async | None", app._joined(job, None, False))
+    db = app.databases[job.database] if job else app.jobs._database(None)  # noqa: SLF001
+    chosen = app._binding.choose(db, None, detached=False, who="The job")
+    return None if chosen is AMBIENT else chosen
 
 
 def with_new_key(call: Call) -> Call:
@@ -228,6 +233,12 @@ def unfinished_jobs(app: App, task_id: str, *, database: str | None = None) -> l
         The jobs, newest first.
     """
     return app.jobs._database(database).run(unfinished, task_id)  # noqa: SLF001
+
+
+def has_unfinished(app: App, job: str, keys: list[str]) -> bool:
+    """Return whether `app` has a pending or running job with the name `job` and one of the `keys`, by an index."""
+    database = app.jobs._database(None)  # noqa: SLF001
+    return bool(database.run(lambda conn, db: db.dialect.enqueue.find_active(conn, [job], keys)))
 
 
 def add_problems(app: App, find: Callable[[str], Iterable[Problem]]) -> None:

@@ -25,8 +25,6 @@ from rowlock.admin.queues import Queues
 from rowlock.admin.schema_failures import SchemaFailures
 from rowlock.admin.status import Status, status
 from rowlock.admin.workers import Workers
-from rowlock.connections import Async, Binding, Sync, async_connection, borrowing, refuse_thread_pool, sync_connection
-from rowlock.databases import Databases, configured, current_schema, of_call
 from rowlock.declare import checks
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
@@ -54,7 +52,7 @@ from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.intact import intact
-from rowlock.model.job import AsyncDriverConnection, Call, ConfiguredJob, DriverConnection, Job
+from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
 from rowlock.model.problems import MAX_WAIT
@@ -62,13 +60,23 @@ from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store import migrations
-from rowlock.store import operation as operate
-from rowlock.store.database import Database
+from rowlock.store.connections.caller import (
+    Async,
+    Binding,
+    Sync,
+    Write,
+    async_connection,
+    borrowing,
+    refuse_thread_pool,
+    sync_connection,
+)
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import GET_CALLER, Operation
+from rowlock.store.connections.registry import Databases, configured, current_schema, of_call
+from rowlock.store.connections.targets import Target, UrlObject
+from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.jobs.enqueue import enqueue
-from rowlock.store.operation import Operation
 from rowlock.store.row_format import MAX_CHECKED
-from rowlock.store.targets import Target, UrlObject
-from rowlock.store.tenant_database import tenant_name
 from rowlock.worker.attempts.stray_tasks import current_context, open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
@@ -76,6 +84,9 @@ from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Meter, Metric
+
+if TYPE_CHECKING:
+    from rowlock.store.connections.handler_transaction import HandlerTransaction
 
 
 def _embedded(app: App, *, queues: Collection[str] | None) -> AbstractAsyncContextManager[object]:
@@ -192,7 +203,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._parts = Parts(loaded, self._configure(default, others, loaded))
         self._job_defaults: dict[str, int] = {}
         """The defaults that an adapter has changed in the section `job` of the settings."""
-        self._binding = Binding()
+        self._binding = Binding(self._handler_transaction)
         self._open_state = opener(lifespan)
 
         self._lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names, self._features)
@@ -307,7 +318,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     @property
     def schedules(self) -> Schedules:
         """The schedules: create, list, run, pause and delete them."""
-        return Schedules(self, self._joined)
+        return Schedules(self)
 
     @property
     def retention(self) -> RetentionView:
@@ -415,8 +426,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     # --- enqueueing ---------------------------------------------------------------------------------------
 
-    def bind(self, connection: Sync | Async | DriverConnection | AsyncDriverConnection) -> AbstractContextManager[None]:
-        """Let every enqueue in the `with` block join this connection or session. Blocks can be nested.
+    def bind(self, connection: Sync | Async) -> AbstractContextManager[None]:
+        """Let every write in the `with` block, such as an enqueue or a cancel, join this connection. Blocks can nest.
 
         Args:
             connection: As for `job.using`.
@@ -456,14 +467,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             yield
 
     def enqueue_many(
-        self, calls: Iterable[Call], *, connection: Sync | DriverConnection | None = None, detached: bool = False
+        self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
     ) -> list[Enqueued]:
         """Store prepared calls of any jobs of one database, all or none. Every enqueue ends up here.
 
         Args:
             calls: What `job.prepare(…)` returns. The calls of each job are written together.
             connection: As for `job.using`. Calls that were prepared with a connection must all have the same.
-            detached: Ignore a bound connection.
+            detached: As for `job.using`.
 
         Returns:
             One `Enqueued` for each call, in order.
@@ -478,13 +489,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
                 with borrowing(connection) as given:
                     sync_connection(given, who="enqueue_many")
             return []
-        db, joined = self._target(calls, connection, detached)
-        with borrowing(joined) as given:
-            caller = None if given is None else sync_connection(given, who=f"job {calls[0].job.name!r}")
-            return operate.run(db, self._write(db, calls, caller), caller, what="an enqueue", checks_database=False)
+        connection, detached = shared_connection(calls, self._declared.jobs, connection, detached)
+        return self._enqueue_write(calls, detached).run(connection, f"job {calls[0].job.name!r}")
 
     async def aenqueue_many(
-        self, calls: Iterable[Call], *, connection: Async | AsyncDriverConnection | None = None, detached: bool = False
+        self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
     ) -> list[Enqueued]:
         """`enqueue_many` for async code, with the same arguments, result and errors."""
         if not (calls := list(calls)):
@@ -492,11 +501,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
                 with borrowing(connection) as given:
                     await async_connection(given, who="aenqueue_many")
             return []
-        db, joined = self._target(calls, connection, detached)
-        with borrowing(joined) as given:
-            caller = None if given is None else await async_connection(given, who=f"job {calls[0].job.name!r}")
-            operation = self._write(db, calls, caller and caller.sync_connection)
-            return await operate.arun(db, operation, caller, what="an enqueue", checks_database=False)
+        connection, detached = shared_connection(calls, self._declared.jobs, connection, detached)
+        return await self._enqueue_write(calls, detached).arun(connection, f"job {calls[0].job.name!r}")
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 
@@ -508,7 +514,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         send_task = enqueue
 
-    def batch(self, then: Call | ConfiguredJob[...], *, connection: Sync | Async | None = None) -> NewBatch:
+    def batch(
+        self, then: Call | ConfiguredJob[...], *, connection: Sync | Async | None = None, detached: bool = False
+    ) -> NewBatch:
         """Collect jobs, and enqueue the callback `then` once when all of them have ended, also if some failed.
 
         Write `with app.batch(then=finish.prepare(order=7)) as batch:`, or `async with`, and in the block
@@ -518,8 +526,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         Args:
             then: A prepared call, or a job that needs no arguments. A parameter that is annotated with `BatchEnded`
                 gets the counts. The call can't have a `key` or a `batch`. Its `delay` counts from the batch's end.
-            connection: As for `job.using`. The block is one transaction, and every enqueue in it joins that. In your
-                transaction it is a savepoint: if the block raises, all that was written in it is undone.
+            connection: As for `job.using`, but not a plain driver's. The block is one transaction, and every write in
+                it joins that. In your transaction it is a savepoint: if the block raises, its writes are undone.
+            detached: As for `job.using`.
 
         Returns:
             A sync and async context manager that yields the `Batch`.
@@ -529,11 +538,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             RowlockError: The errors of `job.enqueue`.
         """
         call = callback_of(then)
-        connection, detached = shared_connection([call], self._declared.jobs, connection, False, who="app.batch")
+        connection, detached = shared_connection([call], self._declared.jobs, connection, detached, who="app.batch")
         job, db = call.job, self._database_of(call)
 
         def joined() -> object:
-            found, own = self._joined(job, connection, detached), open_here()
+            found, own = self._binding.choose(db, connection, detached=detached, who="app.batch"), open_here()
             return own.for_savepoint() if own is not None and found is (own.aconnection or own.sync) else found
 
         call = Call(job, self._events.enqueuing(call), call.options)
@@ -541,9 +550,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             db, self._binding, call, joined, lambda then: self._enqueued(db, job, [then.request], [then.enqueued])
         )
 
-    def _target(self, calls: Sequence[Call], connection: object, detached: bool) -> tuple[Database, object]:
-        """Return the database of the calls, and the connection that they join."""
-        connection, detached = shared_connection(calls, self._declared.jobs, connection, detached)
+    def _enqueue_write(self, calls: Sequence[Call], detached: bool) -> Write[list[Enqueued]]:
         db = self._database_of(calls[0])
         for call in calls:
             if call.options is not calls[0].options and (other := self._database_of(call)) is not db:
@@ -551,32 +558,15 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
                     f"enqueue_many: the calls go to {db.name!r} and to {other.name!r}. Enqueue each schema's calls "
                     "separately, on the same connection if they must commit together."
                 )
-        return db, self._joined(calls[0].job, connection, detached)
+        return Write(self._binding, db, self._write(db, calls), detached, enqueues=len(calls))
 
-    def _joined(self, job: Job[Any, Any], connection: object, detached: bool) -> object:
-        """Return the connection for an enqueue: the given, the bound, or the current handler's connection, or None."""
-        joined = self._binding.choose(connection, detached=detached, job=job.name)
-        own = open_here() if joined is None else None
-        if own is None or own.db not in self.databases.values():
-            return joined
-        same = own.db.declared_name == job.database
-        if detached:
-            if same and own.blocks_other_writers:
-                raise EnqueueValueError(
-                    f"Job {job.name!r}: detached=True can't work in a transactional handler on SQLite, because it "
-                    "would wait for the handler's own transaction. Remove detached=True, and the job will be enqueued "
-                    "if the handler succeeds."
-                )
-            return None
-        if not same:
-            raise WrongDatabase(
-                f"Job {job.name!r} is in database {job.database!r}, but this transactional handler works in "
-                f"{own.db.name!r}, so they can't commit together. Pass detached=True to enqueue it at once, even if "
-                "the handler later fails."
-            )
-        return own.aconnection or own.sync
+    def _handler_transaction(self) -> HandlerTransaction | None:
+        """Return the transaction of the handler that runs here, unless that belongs to another application."""
+        own = open_here()
+        return own if own is not None and own.db in self.databases.values() else None
 
-    def _write(self, db: Database, calls: Sequence[Call], caller: Connection | None) -> Operation[list[Enqueued]]:
+    def _write(self, db: Database, calls: Sequence[Call]) -> Operation[list[Enqueued]]:
+        caller: Connection | None = yield GET_CALLER
         requests: dict[Job[Any, Any], list[EnqueueRequest]] = defaultdict(list)
         for call in calls:
             requests[call.job].append(self._events.enqueuing(call))

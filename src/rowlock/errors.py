@@ -63,7 +63,7 @@ class EnqueueBusy(RowlockError):
 
 
 class TransactionConflict(RowlockError):
-    """The database ended the caller's transaction by a deadlock or a serialization failure.
+    """The caller's transaction met a deadlock or a serialization failure, or tried to replace a running job.
 
     Roll back, and run the whole transaction again.
     """
@@ -162,6 +162,9 @@ class StepError(SafeError):
 class StepFailed(SafeError):
     """A step has failed for good: its function on the last attempt, a child, or a wait. A handler can catch this."""
 
+    is_decision = False
+    """Whether a saga compensates if this isn't caught."""
+
     def __init__(self, message: str, step: str = "", error_class: str | None = None) -> None:
         super().__init__(message)
         self.step = step
@@ -175,6 +178,8 @@ class StepFailed(SafeError):
 
 class SignalTimeout(StepFailed):
     """No signal came within the timeout of `ctx.wait_signal`."""
+
+    is_decision = True
 
 
 class StartRefused(RowlockError):

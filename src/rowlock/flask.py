@@ -17,7 +17,6 @@ from werkzeug.exceptions import ClientDisconnected, HTTPException
 from werkzeug.wrappers import Request
 
 from rowlock.app import App
-from rowlock.databases import Databases, Target, configured
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
 from rowlock.model.intact import intact
@@ -25,7 +24,8 @@ from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
 from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import Databases, Target, configured
 from rowlock.worker.attempts.stray_tasks import current, open_here
 from rowlock.worker.lifespan import Opener
 

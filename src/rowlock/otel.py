@@ -1,6 +1,6 @@
 """Traces and metrics for OpenTelemetry: `pip install 'rowlock[otel]'`, and `rowlock.otel.instrument(app)`.
 
-The names follow OpenTelemetry's conventions for messaging, which can still change. docs/monitoring.md lists them.
+The names follow OpenTelemetry's conventions for messaging, which can still change. The monitoring guide lists them.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, TracerProvider
 
 from rowlock.errors import HandlerKilled
-from rowlock.model.context import Context, StopReason
+from rowlock.model.context import Context
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
+from rowlock.model.stop import StopReason
 from rowlock.worker import this_process
 
 if TYPE_CHECKING:

@@ -22,7 +22,6 @@ from rowlock.model.access import Access as Access
 from rowlock.model.backoff import Backoff as Backoff
 from rowlock.model.batches import Batch as Batch
 from rowlock.model.context import Context as Context
-from rowlock.model.context import StopReason as StopReason
 from rowlock.model.enqueue_options import Enqueued as Enqueued
 from rowlock.model.job import Call as Call
 from rowlock.model.job import Job as Job
@@ -38,6 +37,7 @@ from rowlock.model.settings.settings import Settings as Settings
 from rowlock.model.settlement import State as State
 from rowlock.model.steps import Published as Published
 from rowlock.model.steps import Signal as Signal
+from rowlock.model.stop import StopReason as StopReason
 from rowlock.store.admin.records import JobRecord as JobRecord
 from rowlock.worker.attempts.stray_tasks import current_context as current_context
 from rowlock.worker.monitoring.events import Event as Event

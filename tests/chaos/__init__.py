@@ -1,4 +1,4 @@
-"""`make chaos`: a mixed workload under random faults, judged by an independent checker. See docs/chaos.md.
+"""`make chaos`: a mixed workload under random faults, judged by an independent checker. See docs/is-it-for-me/chaos.md.
 
 run.py        the phases of a run                  config.py     the workload's numbers
 workload.py   declares the application             handlers.py   its handlers, and tables.py its tables
@@ -12,6 +12,7 @@ faults.py     decides when each fault happens      effects.py    writes the effe
 snapshot.py   copies the tables at the end         history.py    reads the log and the copy
 causes.py     what can explain a lost lease        rules/        the rules, a module for each topic
 checker.py    applies the rules                    report.py     writes report.html
+probe.py      measures stalls, outside of the workers
 celery/       the workload of `--celery`, with its own workers and rules
 
 A new feature gets jobs in workload.py, a function in traffic.py or scenarios.py, and a module in rules/ that

@@ -3,6 +3,7 @@
 After a warm-up and a phase without faults, faults go on until every given minimum is reached. The default is 60 s,
 or more on a slow machine.
 The exit code is 0 without violations, 1 with violations, and 2 if the run couldn't start.
+A run that had to excuse too much prints INCONCLUSIVE. That is no violation, but it proves nothing about timing.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ def parse() -> tuple[targets.Target, Options, bool]:
     add("--only", action="append", default=[], metavar="FAULT", help="inject only this kind of fault; can be repeated")
     add("--sagas", action="store_true", help="run only sagas and schedules, which needs much less CPU")
     add("--celery", action="store_true", help="run Celery's tasks with `celery worker`, instead of the mixed workload")
+    add("--sync-engine", action="store_true", help="pass `App` a sync engine instead of a URL, as Flask apps do")
     add("--output", type=Path, metavar="FOLDER", help="a new folder for the report and logs (default: in chaos-out/)")
     values = vars(parser.parse_args())
     name, url, is_celery = values.pop("target"), values.pop("url"), values.pop("celery")

@@ -39,7 +39,7 @@ STATEMENTS = {
     "step parts": _CHECKPOINT,
     "taken signal": r"UPDATE \S*rowlock_signal SET status = 'taken'",
     "continuation": r"DELETE FROM \S*rowlock_step WHERE job_id = .* AND kind <>",
-    "saga's phase": r"UPDATE .*\bSET compensation = '",
+    "saga's phase": r"UPDATE .*\bSET compensation = ",
     "compensation's status": r"UPDATE \S*rowlock_step SET .*\bstarted_at\b.*\bname = ",
     "wake-up": r"UPDATE \S*rowlock_signal .*SET status = 'seen'",
 }

@@ -4,24 +4,61 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from itertools import pairwise
 from types import SimpleNamespace as Row
+from typing import NamedTuple
 
 RECOVERY = 15.0
 """For how many seconds after its end a fault can have effects, such as a backoff or a statement that arrives late."""
 JITTER = 0.1
-"""A beat that is late by less than this is no stall."""
+"""A beat that is late by less than this is no stall, and neither is a shorter wait for a CPU between two beats."""
 STALL = 0.5
 """The seconds of stalls that count as a cause. It takes 2 s without a renewal to lose a lease."""
 HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay", "session-abandoned"}
 """The faults of one client that also concern the others, because its open transactions keep their locks."""
 ABANDONED_FOR = 30.0
 """How long an abandoned session may keep its locks: the timeout of transactional handlers, and the server's margin."""
+ALL_CLIENTS = "all clients"
+"""The `detail` of a network fault that isn't limited to one client."""
+LOST_CLAIM = "claim-reply-lost"
+BRIEF = {LOST_CLAIM, "reply-lost", "commit-reply-lost", "connection-reset", "statement-cut"}
+"""The faults that only break connections. The worker can connect again at once."""
+MAX_STALLED = 0.5
+"""The share of the time without faults that stalls may excuse in a run that proves something about timing."""
+MIN_JUDGED = 15
+"""The seconds without any excuse that such a run needs, of all workers together."""
+
+
+class Excused(NamedTuple):
+    """For how many seconds a lost lease would have been excused by a fault, only by a stall, or by nothing."""
+
+    by_faults: int
+    by_stalls: int
+    judged: int
+
+    @property
+    def stalled_share(self) -> float:
+        return self.by_stalls / max(1, self.by_stalls + self.judged)
+
+    @property
+    def is_inconclusive(self) -> bool:
+        return self.stalled_share > MAX_STALLED or self.judged < MIN_JUDGED
+
+    def lines(self) -> list[str]:
+        shares = (
+            f"Faults excused {self.by_faults / max(1, sum(self)):.0%} of the workers' time, "
+            f"and stalls {self.stalled_share:.0%} of the rest. That left {self.judged:,} s to judge."
+        )
+        verdict = (
+            "INCONCLUSIVE: the run had to excuse too much, so it proves nothing about timing. "
+            "Use a less busy machine, a lower --rate, or a longer --quiet."
+        )
+        return [shares, verdict] if self.is_inconclusive else [shares]
 
 
 class Causes:
-    """The faults of a run, and the stalls that its workers have measured. All times are those of the log."""
+    """The faults of a run, and the stalls that the probe has measured. All times are those of the log."""
 
     def __init__(self, events: dict[str, list[Row]], beat: float) -> None:
         self._faults = [each for each in (*events["fault"], *events["missed"]) if each.kind != "clock-skew"]
@@ -35,6 +72,7 @@ class Causes:
         self._beats: dict[int, list[float]] = defaultdict(list)
         for each in events["beat"]:
             self._beats[each.worker].append(each.at)
+        self._cpu_waits = {(each.worker, each.at): each.cpu_wait for each in events["beat"]}
         self._sigterms = {each.worker: each.at for each in events["sigterm"]}
 
     def of(self, worker: int, start: float, end: float) -> str | None:
@@ -63,7 +101,7 @@ class Causes:
         is_disturbed = (
             any(self.fault_of(each, start, end) for each in workers) if workers else self.any_fault(start, end)
         )
-        alive = [worker for worker, beats in self._beats.items() if beats and beats[0] <= end and start <= beats[-1]]
+        alive = self._alive(start, end)
         stalled = max((self._stalled(worker, start, end) for worker in workers or alive), default=math.inf)
         return 0 if is_disturbed else max(0, end - start - stalled)
 
@@ -74,6 +112,29 @@ class Causes:
             for worker, beats in self._beats.items()
             if start <= beats[-1] + RECOVERY and beats[0] <= end
         )
+
+    def could_reconnect(self, start: float, end: float, *workers: int) -> bool:
+        """Return whether only brief faults disturbed these workers, or all that were alive, between these times."""
+        lasting = [each for each in self._faults if each.kind not in BRIEF and each.start <= end and start <= each.at]
+        return not any(
+            self.was_shut_down(worker, end)
+            or self._stalled(worker, start, end) >= STALL
+            or any(self._concerns(fault, self._hosts.get(worker)) for fault in lasting)
+            for worker in workers or self._alive(start, end)
+        )
+
+    def workers_on(self, host: str, at: float) -> list[int]:
+        return [worker for worker in self._alive(at, at) if self._hosts[worker] == host]
+
+    def excused(self, lease: float) -> Excused:
+        """Ask for each second of each worker what would have excused a lease that it lost then."""
+        span = 2 * lease  # from a lease before the claim to the lease's end, as in the rule `causes`
+        found = Counter(
+            self.of(worker, at - span, at)
+            for worker, beats in self._beats.items()
+            for at in range(int(beats[0] + span) + 1, int(beats[-1]))
+        )
+        return Excused(found.total() - found["stall"] - found[None], found["stall"], found[None])
 
     def was_working(self, worker: int, at: float) -> bool:
         """Return whether the worker was alive at this time, and not shutting down."""
@@ -86,17 +147,27 @@ class Causes:
         faults = (each for each in self._faults if each.component == "database")
         return any(fault.start <= end and start <= fault.at for fault in faults)
 
+    def _alive(self, start: float, end: float) -> list[int]:
+        return [worker for worker, beats in self._beats.items() if beats[0] <= end and start <= beats[-1]]
+
     def _concerns(self, fault: Row, host: str | None) -> bool:
         if host is None or fault.kind in HOLD_LOCKS:
             return True
         if fault.component == "network":
-            return fault.detail in (host, None)
+            return fault.detail in (host, ALL_CLIENTS, None)
         return fault.component == host or not fault.component.startswith("worker-")
 
     def _stalled(self, worker: int, start: float, end: float) -> float:
-        """Return for how many seconds the worker's beats were overdue. Before its first and after its last, all are."""
+        """Return for how many seconds the beats were overdue, or the worker waited for a CPU.
+
+        Before its first beat and after its last, all are overdue.
+        """
         beats = self._beats.get(worker, [])
         first, last = bisect_left(beats, start), bisect_right(beats, end)
         around = [beats[first - 1] if first else -math.inf, *beats[first:last], *(beats[last : last + 1] or [math.inf])]
-        gaps = ((before + self._beat, after) for before, after in pairwise(around))
-        return sum(after - due for due, after in gaps if after - due > JITTER)
+        cpu_waits = [self._cpu_waits.get((worker, at), 0) for at in around]
+        delays = (
+            max(after - before - self._beat, waited_after - waited_before)
+            for (before, waited_before), (after, waited_after) in pairwise(zip(around, cpu_waits, strict=True))
+        )
+        return sum(delay for delay in delays if delay > JITTER)

@@ -86,7 +86,7 @@ def summary(history: History, verdicts: list[Verdict]) -> str:
     lines += ["", f"{setup.database}, seed {setup.seed}: {counts}"]
     if untested := [each.rule.name for each in verdicts if each.is_untested]:
         lines.append(f"NOT TESTED: {', '.join(untested)}. Too few cases: run for longer, or on a less busy machine.")
-    return "\n".join(lines)
+    return "\n".join([*lines, *history.excused.lines()])
 
 
 if __name__ == "__main__":

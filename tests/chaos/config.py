@@ -7,7 +7,12 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 from typing import Any
+
+import sqlalchemy as sa
+
+from support.urls import sync_url
 
 LEASE = 3.0
 WAIT = 1.0
@@ -17,7 +22,7 @@ WEEK = 7 * 24 * HOUR
 PADDING = "=" * 900_000
 """What makes a result large."""
 BEAT = 0.25
-"""The seconds between two probes of a worker."""
+"""The seconds between two beats of the probe."""
 WARM_UP = 13
 """The seconds of light work at the start of a run."""
 QUIET = 15
@@ -79,12 +84,22 @@ class Config:
     claim_forms: Sequence[str]
     release: int = 0
     host: str = ""
+    sync_engine: bool = False
 
     @staticmethod
     @cache
     def current() -> Config:
         """Return the configuration of this worker or handler process."""
         return Config(**json.loads(os.environ["CHAOS_CONFIG"]))
+
+    def database(self) -> str | sa.Engine:
+        """Return what the application passes to `App`. The engine has SQLAlchemy's defaults."""
+        return sa.create_engine(sync_url(sa.make_url(self.url))) if self.sync_engine else self.url
+
+    @property
+    def workers(self) -> Path:
+        """The folder in which each live worker has a file named `HOST.PID`."""
+        return Path(self.folder, "workers")
 
     @property
     def is_sqlite(self) -> bool:

@@ -102,6 +102,7 @@ class History:
         [self.setup], [self.drain], [begin] = self.events["setup"], self.events["drain"], self.events["faults_begin"]
         self.faults_begin: float = begin.at
         self.causes = Causes(self.events, self.setup.beat)
+        self.excused = self.causes.excused(self.setup.lease)
         clock = min(self.events["clock"], key=lambda each: each.at - each.sent)
         self._offset = clock.database_time - clock.at
         self.clock_error = clock.at - clock.sent + 0.1

@@ -18,6 +18,7 @@ from random import Random
 import uvloop
 from sqlalchemy.engine import URL
 
+from chaos.causes import ALL_CLIENTS, LOST_CLAIM
 from chaos.config import PADDING
 from chaos.faults import Fault
 from support.proxy import Proxy
@@ -47,7 +48,9 @@ class Network:
         return ours.recv()
 
     def faults(self) -> dict[str, Fault]:
-        return {kind: partial(self._inject, kind) for kind in FAULTS if self._proxied}
+        faults = {kind: partial(self._inject, kind) for kind in FAULTS}
+        faults |= {kind: partial(self._inject_everywhere, kind) for kind in SERVER_FAULTS}
+        return faults if self._proxied else {}
 
     def take_connections(self, random: Random) -> str | None:
         """Leave a client too few connections for a while, as a server at its limit does."""
@@ -64,6 +67,20 @@ class Network:
         cause()
         return pipe.recv()
 
+    def lose_claim(self, name: str, enqueue: Callable[[], object]) -> bool:
+        """Call `enqueue` until this worker claims an item named after the fault. Lose the reply to that commit."""
+        pipe = dict(self._proxies)[name]
+        pipe.send((LOST_CLAIM, None))
+        while not pipe.poll(0.1):
+            enqueue()
+        return pipe.recv()
+
+    def _inject_everywhere(self, kind: str, random: Random) -> str | None:
+        for _, pipe in self._proxies:
+            pipe.send((kind, random))  # each gets a copy, so all choose the same
+        triggered = [pipe.recv() for _, pipe in self._proxies]
+        return ALL_CLIENTS if any(triggered) else None
+
     def _inject(self, kind: str, random: Random) -> str | None:
         name, pipe = random.choice(self._proxies)
         pipe.send((kind, random))
@@ -79,8 +96,9 @@ def _serve(url: URL, pipe: Connection) -> None:
         pipe.send(proxy.url)
         while True:
             kind, random = pipe.recv()
-            faults = {**FAULTS, SCARCITY: _take_connections, ABANDONED: _vanish}
-            pipe.send(_slow_spell(proxy) if kind == SLOW_SPELL else faults[kind](proxy, random))
+            faults = {**FAULTS, **SERVER_FAULTS, SCARCITY: _take_connections, ABANDONED: _vanish}
+            aimed = {SLOW_SPELL: _slow_spell, LOST_CLAIM: _lose_claim}
+            pipe.send(aimed[kind](proxy) if kind in aimed else faults[kind](proxy, random))
 
 
 def _reset(proxy: Proxy, random: Random) -> bool:
@@ -113,10 +131,37 @@ def _take_connections(proxy: Proxy, random: Random) -> bool:
     return True
 
 
+def _slow_server(proxy: Proxy, random: Random) -> bool:
+    proxy.request_rate = random.choice([8, 15, 30, 100])
+    time.sleep(random.uniform(3, 8))
+    proxy.request_rate = math.inf
+    return True
+
+
+def _full_server(proxy: Proxy, random: Random) -> bool:
+    logins = proxy.logins
+    if random.random() < 0.5:  # otherwise the open connections stay
+        proxy.mode("reset")
+    proxy.mode("full")
+    time.sleep(random.uniform(2, 6))
+    proxy.mode("pass")
+    return proxy.logins > logins
+
+
+def _lose_claim(proxy: Proxy) -> bool:
+    # On PostgreSQL, the reply with the arguments follows the commit. MySQL and MariaDB commit with a later request.
+    proxy.after_reply(LOST_CLAIM.encode(), commit=not proxy.url.startswith("postgres"))
+    return _was_cut(proxy, 4)
+
+
 def _lose_reply(request: bytes, proxy: Proxy, random: Random) -> bool:
     proxy.after(request, "reset")
+    return _was_cut(proxy, 2)
+
+
+def _was_cut(proxy: Proxy, seconds: float) -> bool:
     try:
-        proxy.cut.wait(2)
+        proxy.cut.wait(seconds)
     except TookTooLong:
         proxy.disarm()
         return False
@@ -152,3 +197,5 @@ FAULTS = {
     "commit-reply-lost": partial(_lose_reply, b"COMMIT"),
     "reply-lost": partial(_lose_reply, b""),  # also of statements that commit by themselves
 }
+SERVER_FAULTS = {"server-slow": _slow_server, "server-full": _full_server}
+"""The faults that hit all clients at once."""

@@ -55,6 +55,7 @@ def write(h: History, verdicts: list[Verdict], folder: Path) -> Path:
         bar=bar,
         tick=next((step for step in (5, 10, 30, 60, 120, 300, 600, 1800) if seconds / step <= 12), 3600),
         verdicts=verdicts,
+        excused=h.excused,
         violations=sum(len(verdict.violations) for verdict in verdicts),
         untested=sum(verdict.is_untested for verdict in verdicts),
         figures={

@@ -17,13 +17,14 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from chaos import aims, sagas, scenarios, snapshot, spot_checks, tables, traffic, workload
+from chaos import aims, probe, sagas, scenarios, snapshot, spot_checks, tables, traffic, workload
 from chaos import config as numbers
+from chaos.causes import ABANDONED_FOR, LOST_CLAIM
 from chaos.config import Config
 from chaos.effects import EffectsLog
 from chaos.faults import Injector
 from chaos.fleet import Fleet, Host
-from chaos.network import SLOW_SPELL, Network
+from chaos.network import ABANDONED, SLOW_SPELL, Network
 from chaos.producer import Client, Producer, is_second_insert
 from chaos.targets import Target, create_engine
 from rowlock import Backoff
@@ -68,6 +69,7 @@ class Options:
     is_default: bool
     only: Collection[str]
     sagas: bool
+    sync_engine: bool
     output: Path
 
 
@@ -93,17 +95,16 @@ class Run:
         url = target.start(cleanup, options.output / "logs")
         self._engine = create_engine(url)
         cleanup.callback(self._engine.dispose)
-        self._config = Config(plain(url), str(options.output), dict(target.settings), target.claim_forms)
+        self._config = Config(
+            plain(url), str(options.output), dict(target.settings), target.claim_forms, sync_engine=options.sync_engine
+        )
         with closing(workload.create_app(self._config)) as app:
             app.migrate()
             app.queues.pause(numbers.CLOSED)
         tables.metadata.create_all(self._engine)
-        with self._engine.begin() as connection:
-            connection.execute(
-                tables.probes.insert(), [{"host": f"worker-{n + 1}", "beats": 0} for n in range(WORKERS)]
-            )
         target.after_migration()
         self._engine.dispose()  # new sessions get the target's settings
+        probe.start(self._config, cleanup)
 
         self._network = Network(url, cleanup, proxied=target.proxied)
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
@@ -156,7 +157,7 @@ class Run:
 
     def _check_options(self) -> None:
         kinds = {kind for injector in self._injectors for kind in injector.faults}
-        kinds |= {SLOW_SPELL} if self._target.proxied else set()
+        kinds |= {LOST_CLAIM, SLOW_SPELL} if self._target.proxied else set()
         if unknown := set(self._options.only) - kinds:
             raise CannotStart(f"this target has no fault {min(unknown)!r}. It has {', '.join(sorted(kinds))}")
         if self._options.target_faults and not self._target_injector.kinds(self._options.only):
@@ -187,7 +188,8 @@ class Run:
         self._wait("injecting faults", lambda: not self._is_complete(), progress=lambda: self._ended)
         self._stop_faults.set()
         self._wait("repairing", lambda: sum(thread.is_alive() for thread in self._threads))
-        if self._has_slow_spell:
+        repaired = time.monotonic()
+        if self._has(SLOW_SPELL):
             self._slow_spell()
 
         # No worker is restarted for the drain: those that lived through the last faults must do it.
@@ -197,6 +199,8 @@ class Run:
         self._wait("draining schedules", lambda: self._query(snapshot.schedule_backlog, since, until))
         self._spot_checks.drained.set()
         self._wait("ending spot checks", lambda: sum(thread.is_alive() for thread in checks))
+        if self._has(LOST_CLAIM):
+            self._lose_claims(repaired)
         self._finished.set()
         for host in hosts:
             host.terminate()
@@ -244,13 +248,26 @@ class Run:
         self._started = time.monotonic() - quiet
         self._wanted_rounds = self._rounds + ROUNDS
 
-    @property
-    def _has_slow_spell(self) -> bool:
+    def _has(self, kind: str) -> bool:
+        """Return whether this is a run of the mixed workload with this network fault."""
         only = self._options.only
-        return self._target.proxied and not self._options.sagas and (not only or SLOW_SPELL in only)
+        return self._target.proxied and not self._options.sagas and (not only or kind in only)
+
+    def _lose_claims(self, repaired: float) -> None:
+        """Lose a claim's reply on each worker. They are idle now, so no fault or stall excuses a spent attempt."""
+        undisturbed = repaired + (ABANDONED_FOR if self._has(ABANDONED) else 0)
+        time.sleep(max(0, undisturbed - time.monotonic()) + numbers.LEASE)
+        producer = self._producer(LOST_CLAIM, self._operator)
+        for host in self._fleet.hosts:
+            start = time.monotonic()
+            has_triggered = self._network.lose_claim(host.name, lambda: producer.send([producer.item("simple")]))
+            event = "fault" if has_triggered else "missed"
+            self._log.write(event, kind=LOST_CLAIM, component="network", start=start, detail=host.name)
+        time.sleep(numbers.LEASE + 1)  # a shutdown within the lease would be an excuse, too
+        self._wait("draining", lambda: self._query(snapshot.backlog))
 
     def _slow_spell(self) -> None:
-        """Stop reading from the first worker amid large results. This is the last fault, so no restart hides a hang."""
+        """Stop reading from the first worker amid large results. No restart follows that could hide a hang."""
         host, producer = self._fleet.hosts[0], self._producer("large", self._operator)
         self._wait("starting", lambda: not host.is_ready())
         items = [producer.item("result.large", seconds=0.5) for _ in range(numbers.QUEUES["large"])]
@@ -295,12 +312,13 @@ class Run:
         name = "MariaDB" if getattr(dialect, "is_mariadb", False) else names[dialect.name]
         self._log.write(
             "setup",
-            database=f"{name} {'.'.join(map(str, dialect.server_version_info[:3]))}",
+            database=f"{name} {'.'.join(map(str, dialect.server_version_info[:3]))}"
+            + (" through a sync engine" if self._config.sync_engine else ""),
             database_time=database_time,
             seed=self._options.seed,
             omissions=self._target.omissions(),
             fault_kinds={kind: each.name for each in self._injectors for kind in each.kinds(self._options.only)}
-            | ({SLOW_SPELL: "network"} if self._has_slow_spell else {}),
+            | {kind: "network" for kind in (LOST_CLAIM, SLOW_SPELL) if self._has(kind)},
             spot_checks=[check.__name__ for check in spot_checks.CHECKS],
             backoff=numbers.BACKOFF,
             shutdown=numbers.SHUTDOWN,

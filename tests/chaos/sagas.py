@@ -1,14 +1,15 @@
 """Sagas, and the operator who looks after them. Their events in the effects log are the *ledger*.
 
-A saga's `script` is a list of actions. All but the last six add a compensation with their name, and then take a step.
+A saga's `script` is a list of actions. All but the last eight add a compensation with their name, and then take a step.
 
 do NAME       have an effect                      hold NAME     have it a while after the handler was told to stop
 flaky NAME    its compensation needs four tries   dying NAME    its compensation is dead until the operator fixes it
-fail NAME     the step fails in each attempt      renamed NAME  each release has another name for the step
+fail NAME     the step fails until it is fixed    renamed NAME  each release has another name for the step
 children NAME PLAN…  run these plans as children
 drop NAME     drop that compensation              continue      continue as new, and add the first compensation again
 sleep         sleep until a cancel                signal        wait until the operator has changed the code
 dead          raise Dead                          bug           raise KeyError until the operator fixes it
+point         the point of no return              linger        ask for a cancel, and take a while
 
 A child's item is its parent's, a slash and a number. Each job of a family has a key that begins with the root's item.
 """
@@ -47,6 +48,9 @@ PLANS: dict[str, Script] = {
     "asleep": ("do a", "do b", "continue", "do c", "continue", "sleep"),
     "running": ("do a", "hold b", "sleep"),
     "returning": ("do a", "hold b"),
+    "shipped": ("do a", "point", "linger"),
+    "racing": ("do a", "linger", "point"),
+    "stranded": ("do a", "point", "bug", "linger"),
     "nested": ("do a", "children b middle short"),
     "middle": ("do a", "children b running"),
     "dead child": ("do a", "children b rejected bug"),
@@ -55,7 +59,7 @@ PLANS: dict[str, Script] = {
     "edited": ("do a", "renamed b", "signal", "do c"),
     "edited child": ("do a", "children b edited"),
 }
-WITH_ONE_ATTEMPT = {"failing", "bug", "timeout", "returning"}
+WITH_ONE_ATTEMPT = {"failing", "bug", "timeout", "returning", "stranded"}
 LINGER = 2.0
 """The seconds between the stop of a handler and the effect of `hold`. A compensation that doesn't wait comes first."""
 ROLLOUT = 6.0
@@ -96,8 +100,7 @@ class _Attempt:
         _flag(Config.current().folder, _root(self.item), "cancel").touch()
 
     def step(self, action: str, name: str) -> None:
-        if action == "hold":
-            self._hold()
+        if self._holds(action):
             while not self.ctx.stopping:
                 time.sleep(0.05)
             time.sleep(LINGER)
@@ -105,25 +108,34 @@ class _Attempt:
 
     async def astep(self, action: str, name: str) -> None:
         try:
-            if action == "hold":
-                self._hold()
+            if self._holds(action):
                 while not self.ctx.stopping:
                     await asyncio.sleep(0.05)
                 await asyncio.sleep(LINGER)
         except asyncio.CancelledError:
+            self.note("interrupted", name=name)
             await asyncio.sleep(LINGER)
             raise
         finally:
             self._take_effect(action, name)
 
-    def _hold(self) -> None:
-        if not self.has("times out"):
+    async def _linger(self, seconds: float) -> None:
+        try:
+            await asyncio.sleep(seconds)
+        except asyncio.CancelledError:
+            self.note("interrupted", name="linger")
+            raise
+
+    def _holds(self, action: str) -> bool:
+        if self.has("times out"):
+            return action == "hold" and not self.has("fixed")
+        if action == "hold":
             self.ask_for_cancel()
+        return action == "hold"
 
     def _take_effect(self, action: str, name: str) -> None:
         self.note("step", name=name)
-        if action == "fail":
-            self.note("gave_up")
+        if action == "fail" and not self.has("fixed"):
             raise PlannedFailure
 
     def walk(self, plan: str, script: Script, start: int, step: Callable[..., Any]) -> Iterator[tuple[Any, ...]]:
@@ -169,6 +181,14 @@ class _Attempt:
             yield "sleep", "sleep", "30d"
         elif action == "signal":
             yield "wait_signal", "signal", go_on
+        elif action == "point":
+            self.note("passing")
+            yield ("point_of_no_return",)
+            self.note("passed")
+        elif action == "linger":
+            self.ask_for_cancel()
+            is_async = "async" in self.ctx.job
+            yield "step", "linger", self._linger if is_async else time.sleep, 0.5  # one round of the operator
         elif action == "dead":
             self.note("gave_up")
             raise Dead("a planned rejection")
@@ -211,7 +231,8 @@ async def aundo(ctx: Context, item: str, name: str, action: str) -> None:
 _OPEN = sa.text("""
 SELECT id, job, payload, state, compensation, run_at, error_category, error_class FROM rowlock_job
  WHERE job LIKE 'steps.saga.%'
-   AND (state IN ('pending', 'running') OR (state = 'dead' AND compensation IN ('outstanding', 'running')))""")
+   AND (state IN ('pending', 'running')
+        OR (state = 'dead' AND compensation IN ('outstanding', 'past_point', 'running')))""")
 
 
 class Operator:
@@ -262,7 +283,7 @@ class Operator:
         kind = random.choices(["thread", "async", "process"], [4, 4, 1])[0]
         if plan == "timeout":
             self._flag(item, "times out").touch()
-        if plan in {"bug", "dying", "edited"} and random.random() < 0.4:
+        if plan in {"bug", "dying", "edited", "stranded"} and random.random() < 0.4:
             self._left_dead.add(item)
         elif plan != "deployed" and random.random() < 0.15:  # at whichever step it is then
             self._flag(item, "cancel").touch()
@@ -270,7 +291,7 @@ class Operator:
         p.log.write("saga_enqueued", item=item)
 
     def _look_after(self, row: Any, item: str, plan: str, *, is_ending: bool) -> None:
-        is_waiting = row.compensation == "outstanding" and seconds(row.run_at) > time.time() + WEEK
+        is_waiting = row.compensation == "outstanding" and (not row.run_at or seconds(row.run_at) > time.time() + WEEK)
         if row.state == "dead":
             self._resolve(row, item)
         elif self._flag(item, "cancel").exists():  # in each round, so also while it compensates

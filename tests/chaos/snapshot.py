@@ -41,7 +41,8 @@ def backlog(connection: sa.Connection) -> int:
 
     A job that waits in a step doesn't count, but whatever can wake it does. So a lost wake-up doesn't stall the run.
     """
-    asleep = f"job = 'steps.order' AND state = 'pending' AND run_at > '{datetime.now(UTC) + timedelta(days=7):%F}'"
+    later = f"{datetime.now(UTC) + timedelta(days=7):%F}"
+    asleep = f"job = 'steps.order' AND state = 'pending' AND (run_at IS NULL OR run_at > '{later}')"
     sources = [
         f"rowlock_job WHERE {_ACTIVE} AND job NOT LIKE 'schedule.%' AND job NOT LIKE 'spot.%' AND NOT ({asleep})",
         "rowlock_signal WHERE status = 'new'",

@@ -59,7 +59,7 @@ tickets = sa.Table(
 )
 """The queue table of a spot check, with a status column and groups."""
 probes = sa.Table(
-    "chaos_probe", metadata, sa.Column("host", sa.String(40), primary_key=True), sa.Column("beats", sa.Integer)
+    "chaos_probe", metadata, sa.Column("id", sa.Integer, primary_key=True), sa.Column("beats", sa.Integer)
 )
 messages, receipts, old_receipts = (
     sa.Table(

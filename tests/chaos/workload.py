@@ -94,7 +94,7 @@ def _timeout(config: Config) -> float:
 
 def create_app(config: Config, **options: Any) -> App:
     settings = {
-        "database": {"default": {"url": config.url, **config.settings}},
+        "database": {"default": config.settings},
         "runtime": {"mode": "worker", "shutdown_ms": int(SHUTDOWN * 1000)},
         "job": {
             "queues": QUEUES,
@@ -104,7 +104,7 @@ def create_app(config: Config, **options: Any) -> App:
             "retry_max_ms": int(BACKOFF[1] * 1000),
         },
     }
-    app = App(settings=settings, **options)
+    app = App(config.database(), settings=settings, **options)
     for queue in ("paused", "limited_too", CLOSED):
         app.queue(queue)
     for name, limit in {**LIMITS, "gate": {"concurrency": 4}}.items():
@@ -153,6 +153,6 @@ def declare_release(app: App, release: int) -> str:
 @cache
 def from_environment() -> App:
     """Return the application of a worker or a handler process."""
-    app = create_app(Config.current(), lifespan=witness.probing)
+    app = create_app(Config.current(), lifespan=witness.announcing)
     app.on("settled")(witness.log_settlement)
     return app

@@ -28,6 +28,7 @@ from rowlock.worker.monitoring.outage import Pauses
 from support.cli import commands
 from support.crawler import crawl, routes
 from support.databases import Database
+from support.jobtable import with_end
 from support.live import Live
 from support.queue_tables import FORMS, Queue, every_form, skip_missing
 from support.visitor import Visitor
@@ -195,7 +196,8 @@ def test_bad_values_in_every_column_stop_nothing(  # contract: W7
     for n in range(len(schema.schedule.c)):
         shop.use_everything(f"bad {n}")
     for state, step in (("dead", 7), ("running", 11), ("blocked", 13), ("succeeded", 17)):
-        ended = {"state": state, "attempt": 1, "lease_expires_at": LONG_AGO, "finished_at": LONG_AGO}
+        ended = with_end({"state": state, "attempt": 1, "lease_expires_at": LONG_AGO}, LONG_AGO)
+        ended |= {"hold": None, "wait_key": ""}
         shop.execute(schema.job.update().where(schema.job.c.id % step == 0), ended)
     shop.execute(schema.sweep.update(), {"next_at": None, "position": '{"rowlock_job": [1, 2]}'})
     chance = random.Random(f"{dialect} {seed}")

@@ -149,7 +149,7 @@ async def test_an_enqueue_does_not_deadlock_with_a_write_that_waits_for_its_tran
     live = Live(app_factory, database)
     made = Work(live.jobs)
     async with live.app.batch(then=made.last) as batch:
-        waiting = asyncio.create_task(live.app.queues.apause("other"))
+        waiting = asyncio.create_task(live.app.queues.apause("other", detached=True))
         await asyncio.sleep(0)
         await made.work.using(batch=batch).aenqueue("ok")
         assert not waiting.done()

@@ -135,6 +135,7 @@ def test_every_call_that_takes_a_connection_is_covered_here(shop: Shop) -> None:
         if name[0] != "_" and "connection" in inspect.signature(method).parameters
     }
     others, through_using = {"app.bind", "app.batch", "job.using"}, {"job.enqueue", "job.aenqueue"}
+    others |= {"app.steps.signal", "app.steps.discard_signal"}  # without async twins; test_every_write.py has them
     assert (found - others) | through_using == {*shop.calls, *map(async_twin, shop.calls)}
 
 
@@ -326,3 +327,22 @@ def test_a_generator_in_a_thread_pool_can_call_helpers_that_end_their_blocks(sho
         with pytest.raises(TransactionMisuse):
             pool.submit(next, dependency(leaves_it_open)).result()
     assert shop.committed() == before
+
+
+@pytest.mark.databases("sqlite", "mariadb", "mysql", reason="E2: on PostgreSQL, an error fails the whole transaction")
+def test_an_enqueue_that_the_database_refuses_halfway_leaves_no_job(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E2
+    calls = [ping.using(timeout=seconds).prepare() for seconds in (1, 2)]  # two statements
+    with engine.connect() as conn:
+
+        @sa.event.listens_for(conn, "before_cursor_execute", retval=True)
+        def break_second_insert(_conn: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> Any:
+            if "INTO rowlock_job" in statement and next(is_second):
+                return f"NONSENSE {statement}", parameters
+            return statement, parameters
+
+        is_second = iter([False, True])
+        with pytest.raises(sa.exc.DBAPIError):
+            app.enqueue_many(calls, connection=conn)
+        conn.commit()
+    assert not app.jobs.list().items

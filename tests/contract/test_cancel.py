@@ -183,6 +183,7 @@ async def test_a_handler_that_continues_past_its_time_is_cancelled_not_timed_out
     assert end(live, done) == CANCELLED
 
 
+@pytest.mark.usefixtures("unhurried_cleanup")
 async def test_a_cancelled_record_is_not_requeued_at_a_shutdown(make: Callable[..., Live]) -> None:
     # contract: O4, M6
     live, signals = make(runtime={"shutdown_ms": 50}), Signals()

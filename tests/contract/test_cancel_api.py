@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock import App, JobGroup, State
@@ -19,6 +21,7 @@ from rowlock.errors import (
     InvalidState,
     NotFound,
     NotMigrated,
+    TransactionConflict,
     WrongDatabase,
 )
 from rowlock.store import schema
@@ -125,6 +128,40 @@ def test_cancel_frees_the_key_in_the_same_transaction(
         assert (again.id, again.created) == (new.id if how == "commits" else old.id, False)
 
 
+def test_replacing_a_running_job_is_refused(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O4
+    old = post.using(key="k").enqueue().id
+    table.change(old, state="running", lease_expires_at=table.now() + timedelta(minutes=1), token="t")
+    with engine.begin() as connection, app.bind(connection):
+        app.jobs.cancel(key="k")
+        with pytest.raises(TransactionConflict):
+            app.enqueue_many([post.prepare(), post.using(key="k").prepare()])
+        post.using(key="k", debounce="1s").enqueue()  # it becomes the job's successor
+    with engine.begin() as connection:  # the cancel isn't this transaction's
+        assert not post.using(connection, key="k").enqueue().created
+    assert [job.id for job in app.jobs.list().items] == [old]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O4: SQLite has one writer")
+def test_replacing_a_locked_job_is_refused(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O4
+    old = post.using(key="k").enqueue().id
+    with engine.begin() as other, engine.connect() as connection, app.bind(connection):
+        app.jobs.update(old, priority=1, connection=other)
+        app.jobs.cancel(key="k")
+        with pytest.raises(TransactionConflict):
+            post.using(key="k").enqueue()
+    assert (table.states([old]), table.cancels()) == (["pending"], {})
+
+
+@pytest.mark.parametrize("state", [None, "pending", "running"])
+def test_cancel_by_key_finds_a_job_that_is_newer_than_the_transaction(app: App, engine: sa.Engine, state: Any) -> None:
+    # contract: O4
+    with engine.begin() as connection, app.bind(connection):
+        connection.scalar(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
+        late, other = (post.using(key=key, detached=True).enqueue().id for key in ("k", "other"))
+        assert [app.jobs.cancel(key="k", state=state).count for _ in range(2)] == [state != "running", 0]
+    assert (app.jobs.get(late).state == "cancelled", app.jobs.get(other).state) == (state != "running", "pending")
+
+
 async def test_cancel_frees_the_key_in_an_async_transaction(app: App, table: JobTable, async_engine: Any) -> None:
     # contract: O4, E4
     try:
@@ -210,6 +247,15 @@ async def test_cancel_works_from_a_coroutine(app: App, table: JobTable, async_en
     finally:
         await app.aclose()
     assert (table.states(ids), table.cancels()) == (["cancelled", "cancelled", "pending"], {})
+
+
+async def test_tasks_that_share_a_session_are_told_so(app: App, table: JobTable, async_engine: Any) -> None:
+    # contract: O4
+    async with async_engine() as engine, AsyncSession(engine) as session:
+        with app.bind(session):
+            _, error = await asyncio.gather(*map(app.jobs.acancel, table.add(2)), return_exceptions=True)
+    await app.aclose()
+    assert "another task is using your session" in str(error)
 
 
 def test_another_database_is_refused(app: App, table: JobTable) -> None:  # contract: O4, E3

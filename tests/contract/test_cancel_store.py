@@ -12,9 +12,10 @@ import sqlalchemy as sa
 from rowlock import State
 from rowlock.errors import InvalidState, NotFound
 from rowlock.model.settlement import ErrorCategory, Settlement
-from rowlock.store import operation, schema
+from rowlock.store import schema
 from rowlock.store.admin.cancel import cancel_all, cancel_one
 from rowlock.store.admin.records import Filter
+from rowlock.store.connections import operation
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import SettleResult
@@ -76,7 +77,7 @@ def test_a_running_job_only_gets_a_cancel_request(jobs: JobTable) -> None:
     assert cancel(jobs, hold.id, by="bob") is State.RUNNING
     assert jobs.row(hold.id) == before
     with jobs.db.engine().connect() as connection:
-        assert [tuple(row) for row in connection.execute(sa.select(schema.cancel))] == [(hold.id, jobs.now(), "ada")]
+        assert [tuple(row) for row in connection.execute(sa.select(schema.cancel))] == [(hold.id, jobs.now(), "ada", 0)]
 
 
 def test_a_second_cancel_changes_nothing(jobs: JobTable) -> None:  # contract: O4

@@ -138,6 +138,16 @@ def test_a_detached_task_survives_the_rollback(shop: Shop, engine):
     assert [job.job for job in shop.jobs()] == ["get", "other"]
 
 
+def test_a_rollback_undoes_a_revoke(shop: Shop, engine):
+    # contract: Y4 E2
+    results = [shop.task()(get).delay(1), shop.celery.AsyncResult("unsent")]
+    with Session(engine) as session, shop.app.bind(session):
+        for result in results:
+            result.revoke()
+    assert [(job.job, job.state) for job in shop.jobs()] == [("get", "pending")]
+    assert [result.state for result in results] == ["PENDING"] * 2
+
+
 def test_waiting_for_an_uncommitted_task_raises(shop: Shop, engine):
     # contract: Y1
     @shop.task()
@@ -653,7 +663,9 @@ def test_a_crash_after_a_stored_retry_isnt_a_failure(shop: Shop, engine):
         result = again.delay()
         kit.drain()
         with engine.begin() as conn:  # as if the worker had died before the settlement
-            conn.exec_driver_sql("UPDATE rowlock_job SET state = 'pending' WHERE state = 'succeeded'")
+            conn.exec_driver_sql(
+                "UPDATE rowlock_job SET state = 'pending', finished_at = NULL WHERE state = 'succeeded'"
+            )
         kit.drain()
         assert (result.state, [job.state for job in shop.jobs()]) == ("RETRY", ["succeeded", "pending"])
         assert not shop.jobs(state="succeeded")

@@ -21,8 +21,12 @@ from parity.test_parity import start_redis
 from rowlock import current_context
 from rowlock.celery import attach
 from rowlock.errors import ArgumentError, DatabaseUnavailable, DeclarationError
+from rowlock.store import schema
+from rowlock.store.jobs.renew import reclaim, valid_leases
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
+from support.jobtable import with_end
+from support.races import Blocker
 from support.waiting import BOUND, wait_until
 
 # ruff: noqa: F811
@@ -95,6 +99,19 @@ def test_a_follow_up_outlasts_the_rollback_of_the_tasks_transaction(shop: Shop, 
     with shop.worker(concurrency=1):
         shop.idle()
     assert ran == ["first", "follow-up"]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_chained_task_starts_without_a_search(shop: Shop, engine, monkeypatch, is_revoked):
+    # contract: Y4
+    with TestApp(shop.app, engine=engine) as kit:
+        result = send_with_follow_up(shop, "chain", ran := [])
+        if is_revoked:
+            result.revoke()
+        monkeypatch.setattr(type(shop.app.jobs), "list", search := Mock(wraps=shop.app.jobs.list))
+        kit.drain()
+    assert (ran, search.call_count) == (["first"] if is_revoked else ["first", "follow-up"], 0)
 
 
 def fail_enqueues(shop: Shop, monkeypatch, error: Exception, times: float) -> None:
@@ -467,3 +484,42 @@ def test_other_pools_and_other_consumers_are_refused(shop: Shop):
     shop.celery.steps["consumer"].add(type("Listener", (bootsteps.ConsumerStep,), {}))
     with pytest.raises(DeclarationError, match="The bootstep Listener consumes"):
         shop.app.validate()
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(
+    ("state", "token", "attempt", "category", "expected"),
+    [
+        ("running", "own", 1, None, True),
+        ("pending", None, 1, None, True),
+        ("running", "reporter", 2, None, True),
+        ("dead", "reporter", 2, "attempts_exhausted", True),
+        ("running", "replay", 1, None, False),
+        ("dead", "replay", 1, "timed_out", False),
+        ("dead", "own", 1, "attempts_exhausted", False),
+        ("pending", "own", 1, None, False),
+        ("succeeded", "own", 1, None, False),
+        ("cancelled", None, 1, "cancelled", False),
+    ],
+)
+def test_a_reclaim_undoes_only_the_loss(shop: Shop, engine, state, token, attempt, category, expected):
+    # contract: Y16
+    shop.task()(idle).delay()
+    row = {"state": state, "token": token, "attempt": attempt, "error_category": category}
+    with engine.begin() as connection:
+        connection.execute(schema.job.update().values(**with_end(row), lease_expires_at=schema.job.c.created_at))
+    db, record = shop.app.databases["default"], Mock(id=shop.jobs()[0].id, token="own", attempt=1, lease_ms=600_000)
+    assert db.run(reclaim, record, "worker") == bool(db.run(valid_leases, [(record.id, "own")])) == expected
+
+
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", "mysql", "mariadb", reason="Y16: SQLite has no row locks")
+def test_a_reclaim_does_not_wait_for_a_locked_row(shop: Shop, database):  # contract: Y16
+    shop.task()(idle).delay()
+    db, record = shop.app.databases["default"], Mock(id=shop.jobs()[0].id, token="own", attempt=1, lease_ms=600_000)
+    with Blocker(database) as blocker:
+        blocker.lock_row("rowlock_job", id=record.id)
+        assert db.run(reclaim, record, "worker") is None
+    assert db.run(reclaim, record, "worker") is True
+    record.id += 1
+    assert db.run(reclaim, record, "worker") is False

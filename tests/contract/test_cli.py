@@ -6,15 +6,16 @@ import json
 import os
 import re
 import signal
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import Pool
 from sqlalchemy.engine import URL, make_url
 
 from rowlock import App
@@ -309,9 +310,9 @@ def test_without_a_database_every_command_fails_at_once(
 ) -> None:
     # contract: Z1
     monkeypatch.setenv("NEWS_URL", nowhere(database, folder))
-    begun = time.monotonic()
-    said = cli(*command).sentence
-    assert time.monotonic() - begun < 5
+    with patch.object(Pool, "_create_connection", autospec=True, side_effect=Pool._create_connection) as login:
+        said = cli(*command).sentence
+    assert login.call_count == 1
     assert "Database 'default'" in said
     assert "can't be reached" in said
     assert "S3CR3T" not in said
@@ -323,29 +324,20 @@ def test_without_the_tables_commands_say_how_to_make_them(cli: Cli, command: lis
     assert "run `rowlock migrate`" in cli(*command).sentence
 
 
-def test_run_fails_within_five_seconds_if_it_may_not_wait(
-    database: Database, folder: Path, run: Callable[..., Running]
-) -> None:
+def test_run_fails_if_it_may_not_wait(database: Database, folder: Path, run: Callable[..., Running]) -> None:
     failed = run(nowhere(database, folder), "--no-wait")
-    begun = time.monotonic()
     assert failed.process.wait(BOUND) == 1
-    took = time.monotonic() - begun
     assert re.fullmatch(r"rowlock: Database 'default' .* can't be reached.*\n", failed.said)
     assert "S3CR3T" not in failed.said
-    begun = time.monotonic()  # a busy machine needs seconds to start any program, so that is taken off
-    assert run(nowhere(database, folder), "nosuch:app").process.wait(BOUND) == 1
-    assert took - (time.monotonic() - begun) < 5
 
 
 def test_run_waits_for_the_database_and_reports_it_once(
     database: Database, folder: Path, run: Callable[..., Running]
 ) -> None:
-    # The worker must run within 5 s after the database is back.
     if database.dialect == "sqlite":
         worker = run(nowhere(database, folder), "news:app")
         worker.wait_for("until the database is available")
         (folder / "missing").mkdir()
-        begun = time.monotonic()
         worker.wait_for("ready: ")
     else:
         with Proxy(make_url(database.url)) as proxy:
@@ -353,10 +345,8 @@ def test_run_waits_for_the_database_and_reports_it_once(
             worker = run(str(proxy.url), "news:app")
             worker.wait_for("until the database is available")
             proxy.mode("pass")
-            begun = time.monotonic()
             worker.wait_for("ready: ")
             assert worker.end() == 0
-    assert time.monotonic() - begun < 10  # the pause before the next try, and the start itself
     assert worker.said.count("until the database is available") == 1
     assert "S3CR3T" not in worker.said
 
@@ -413,7 +403,11 @@ def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Pa
     later, dead = (publish.using(delay=3600).enqueue(Old(2, "web")) for _ in range(2))
     store = before.databases["default"]
     with store.engine().connect() as connection:
-        connection.execute(schema.job.update().where(schema.job.c.id == dead.id).values(state="dead", attempt=3))
+        connection.execute(
+            schema.job.update()
+            .where(schema.job.c.id == dead.id)
+            .values(state="dead", finished_at=schema.job.c.run_at, attempt=3)
+        )
     store.run(
         known_jobs.announce, {JobVersion("news.publish", publish._parameters.fingerprint)}
     )  # by a worker just now

@@ -156,7 +156,7 @@ def test_a_conflict_is_reported(cli: Cli, table: JobTable) -> None:  # contract:
     [old] = table.dead(key="k")
     [holder] = table.add(key="k")
     assert cli("jobs", "replay", "--state", "dead", "--yes").out == (
-        "0 jobs replayed. Skipped 1, because another pending or running job has the same key\n"
+        "0 jobs replayed. Skipped 1, because another active job has the same key\n"
     )
     assert f"job {holder}" in cli("jobs", "replay", str(old)).sentence
 

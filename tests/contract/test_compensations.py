@@ -14,9 +14,10 @@ import pytest
 
 from rowlock import App, Context, Dead, JobGroup, Retry, Signal
 from rowlock.admin.deploy import deployment_problems
-from rowlock.errors import ArgumentError, InvalidState, KeyTaken, StepFailed
-from rowlock.features.steps import continuation
+from rowlock.errors import ArgumentError, InvalidState, StepFailed
+from rowlock.features.steps import continuation, sql
 from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.model.stop import CancelKind
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.jobs.settle import settle
@@ -144,6 +145,24 @@ class Declined(Exception):
     code: int
 
 
+def give_up(ctx: Context) -> None:
+    try:
+        ctx.step("ship", raising(OSError()))
+    except StepFailed:
+        raise Dead("no carrier") from None
+
+
+def fail_later(error: Exception) -> Middle:
+    def middle(ctx: Context) -> None:
+        try:
+            ctx.step("ship", raising(error))
+        except StepFailed:
+            ctx.sleep("rest", 1)
+            raise
+
+    return middle
+
+
 ENDINGS: dict[str, tuple[Middle, str]] = {
     "failed step": (lambda ctx: ctx.step("ship", raising(OSError())), "failed"),
     "frozen exception": (lambda ctx: ctx.step("ship", raising(Declined(1))), "failed"),
@@ -153,23 +172,52 @@ ENDINGS: dict[str, tuple[Middle, str]] = {
     "Dead": (raising(Dead("no")), "rejected"),
     "exit": (lambda ctx: ctx.step("ship", sys.exit), "failed"),
     "timeout": (lambda ctx: (time_out(), ctx.step("ship", list)), "timed_out"),
-    "no signal": (lambda ctx: ctx.wait_signal("middle", paid, timeout=1), "failed"),
+    "no signal": (lambda ctx: ctx.wait_signal("middle", paid, timeout=1), "rejected"),
+    "caught failure": (give_up, "rejected"),
+    "saved decision": (fail_later(Dead("no")), "rejected"),
+    "saved failure": (fail_later(OSError()), "failed"),
+    "Dead in a group": (raising(ExceptionGroup("", [Dead("no")])), "rejected"),
 }
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_job_that_gives_up_compensates_and_is_dead_once(sagas: Sagas, ending: str) -> None:  # contract: U20
+def test_only_a_decision_compensates(sagas: Sagas, ending: str) -> None:  # contract: U20, U21
     middle, category = ENDINGS[ending]
     dead: list[Any] = []
     sagas.t.app.on("dead")(lambda event: dead.append(event.id))
     id = sagas.begin(middle)
-    assert (sagas.end(id, 3), sagas.calls, dead) == (("dead", category, "done"), UNDONE, [id])
-    assert "outstanding_compensation" not in sagas.reported()
+    compensation, calls = ("done", UNDONE) if category == "rejected" else ("outstanding", BEGUN)
+    assert (sagas.end(id, 3), sagas.calls, dead) == (("dead", category, compensation), calls, [id])
+    assert ("outstanding_compensation" in sagas.reported()) == (calls == BEGUN)
+
+
+def test_a_compensated_saga_needs_nobody_and_hides_no_failure(sagas: Sagas) -> None:  # contract: U20
+    sagas.shop.broken.add(1)
+    sagas.end(sagas.begin(lambda ctx: ctx.child("middle", sagas.shop.day.prepare(1))), 2)
+    assert (sagas.calls, sagas.reported()) == (UNDONE, {})
+    assert ("dead", 2) in {(each.kind, each.count) for each in sagas.t.app.status().problems}
+    sagas.end(sagas.shop.day.enqueue(1).id)
+    assert sagas.reported() == {"dead": 1}
+
+
+@only_logic
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize("ending", ["failed step", "timeout", "Dead", "no signal", "cancel"])
+def test_a_childs_failure_is_a_decision_only_if_it_ended_by_one(sagas: Sagas, ending: str, depth: int) -> None:
+    # contract: U20, U21
+    end, category = ENDINGS.get(ending, (lambda ctx: (sagas.jobs.cancel(ctx.id), wait(ctx)), "rejected"))
+
+    @sagas.shop.job(max_attempts=1)
+    def child(ctx: Context, level: int) -> None:
+        ctx.child("next", child.prepare(level - 1)) if level else end(ctx)
+
+    id = sagas.begin(lambda ctx: ctx.child("middle", child.prepare(depth)))
+    assert (sagas.end(id)[0], sagas.calls) == ("dead", UNDONE if category == "rejected" else BEGUN)
 
 
 @pytest.mark.core
 @pytest.mark.parametrize("how", ["lease", "cancel", "no attempts"])
-def test_a_job_whose_worker_died_compensates(sagas: Sagas, how: str) -> None:  # contract: U20
+def test_a_job_whose_worker_died_compensates_only_after_a_cancel(sagas: Sagas, how: str) -> None:  # contract: U20
     sagas.crash(id := sagas.begin())
     db = sagas.t.databases["default"]
     if how == "cancel":
@@ -177,9 +225,11 @@ def test_a_job_whose_worker_died_compensates(sagas: Sagas, how: str) -> None:  #
     elif how == "no attempts":
         sagas.shop.execute("UPDATE rowlock_job SET state = 'pending'")
     db.run({"lease": rescue, "cancel": apply_cancels, "no attempts": fail_exhausted}[how])
+    if how != "cancel":
+        assert (sagas.end(id), sagas.calls) == (("dead", "attempts_exhausted", "outstanding"), BEGUN)
+        sagas.jobs.cancel(id)
     assert (sagas.jobs.get(id).state, sagas.jobs.get(id).compensation) == ("pending", "running")
-    expected = CANCELLED if how == "cancel" else ("dead", "attempts_exhausted", "done")
-    assert (sagas.end(id), sagas.calls, sagas.entered) == (expected, UNDONE, 1)
+    assert (sagas.end(id), sagas.calls, sagas.entered) == (CANCELLED, UNDONE, 1)
 
 
 @pytest.mark.parametrize("then", ["step", "return", "return unaware", "error"])
@@ -212,12 +262,27 @@ def test_a_return_before_the_first_step_of_a_cancelled_attempt_drops_nothing(sag
     assert (sagas.end(order.enqueue().id, 2), sagas.calls) == (CANCELLED, ["charge", "refund"])
 
 
+@only_logic
+def test_a_cancel_does_not_stop_at_a_compensation(sagas: Sagas) -> None:  # contract: U20
+    def charge(id: int) -> str:
+        sagas.jobs.cancel(id)
+        sagas.t.advance(1)
+        return "ch_1"
+
+    @sagas.shop.job()
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", sagas.undo.prepare(ctx.step("charge", charge, ctx.id)))
+        ctx.step("ship", sagas.shop.note, "ship")
+
+    assert (sagas.end(order.enqueue().id), sagas.calls) == (CANCELLED, ["ch_1"])
+
+
 def test_a_repeated_settlement_defers_the_end_once(sagas: Sagas) -> None:  # contract: U20, L1
     sagas.crash(id := sagas.begin())
     sagas.shop.execute("UPDATE rowlock_job SET lease_expires_at = '2999-01-01 00:00:00.000000'")
     cancelled = Settlement(id, "gone", State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
     results = [sagas.t.databases["default"].run(settle, [cancelled], repeated=each) for each in (False, True)]
-    assert (results, sagas.end(id), sagas.calls) == ([[SettleResult.DEFERRED]] * 2, CANCELLED, UNDONE)
+    assert (results, sagas.end(id), sagas.calls) == ([[SettleResult.COMPENSATING]] * 2, CANCELLED, UNDONE)
 
 
 @only_logic
@@ -272,15 +337,19 @@ async def test_no_compensation_starts_beside_the_old_handler(
         await signals["overran"].wait_async()
         if why == "cancel":
             await live.app.jobs.acancel(job.id)
-            await wait_until_async(lambda: attempts[0].cancelled)
+            await wait_until_async(lambda: attempts[0].stop.cancelled)
         if why == "never ends":
             await wait_until_async(lambda: live.row(job).state == "dead")
             assert (live.row(job).compensation, calls) == ("outstanding", [])
+            with pytest.raises(InvalidState):
+                await live.app.jobs.acancel(job.id)
+            assert (await live.app.jobs.acancel(state="dead")).refused == 1
         else:
             assert not attempts[0].closed
         signals["end"].set()
         await wait_until_async(lambda: calls)
-        await live.app.jobs.acancel(job.id)
+    await live.app.jobs.acancel(job.id)
+    async with live.worker():
         await wait_until_async(lambda: live.row(job).compensation == "done")
     assert calls == ["stuck", "release"]
 
@@ -353,6 +422,10 @@ async def test_only_a_timeout_or_force_interrupts_a_cancelled_saga(
             await live.app.jobs.acancel(job.id, force=True)
         else:
             signals["end"].set()
+        if how == "times out":
+            await wait_until_async(lambda: live.app.jobs.get(job.id).state == "dead")
+            assert calls == []
+            await live.app.jobs.areplay(job.id)
         await wait_until_async(lambda: {each.state for each in live.app.jobs.list(job="order").items} == {"cancelled"})
     assert calls == {"step ends": ["charge", "refund"], "times out": ["refund"], "forced": []}[how]
     assert any("had to be interrupted" in each.message for each in caplog.records) == (how == "times out")
@@ -437,21 +510,95 @@ def test_compensations_outlast_continue_as_new(sagas: Sagas, later: str) -> None
     assert (sagas.end(id), sagas.calls) == (CANCELLED, expected[later])
 
 
+# --- the point of no return -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.core
+def test_the_point_stops_for_a_cancel_that_the_worker_has_not_seen(sagas: Sagas) -> None:  # contract: U25
+    id = sagas.begin(lambda ctx: (sagas.jobs.cancel(ctx.id), ctx.point_of_no_return(), sagas.shop.note("ship")))
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
+
+
+@pytest.mark.parametrize("ending", ["failed step", "Dead", "no signal", "timeout"])
+def test_after_the_point_every_failure_waits_for_a_person(sagas: Sagas, ending: str) -> None:  # contract: U25
+    def middle(ctx: Context) -> None:
+        ctx.point_of_no_return()
+        ctx.drop_compensation("refund")
+        ctx.point_of_no_return()
+        ENDINGS[ending][0](ctx)
+
+    order = sagas.declare(middle).using(key="k")
+    id = order.enqueue().id
+    assert sagas.end(id, 3)[::2] == ("dead", "past_point")
+    assert (order.enqueue().id, sagas.reported()["outstanding_compensation"]) == (id, 1)
+    for refused in (sagas.jobs.cancel, sagas.jobs.purge):
+        with pytest.raises(InvalidState):
+            refused(id)
+    assert sagas.jobs.cancel(job="order", key="k").refused == 1
+    sagas.jobs.cancel(id, force=True)
+    assert (sagas.end(id)[0], sagas.calls) == ("cancelled", BEGUN)
+
+
+@pytest.mark.parametrize("then", ["return", "seen", "wait", "continue"])
+def test_a_cancel_that_loses_the_race_is_discarded(
+    sagas: Sagas, then: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: U25
+    def middle(ctx: Context) -> None:
+        if is_first := sagas.entered == 1:
+            sagas.jobs.cancel(ctx.id)
+        with monkeypatch.context() as patch:  # as if the request were committed just after this read
+            patch.setattr(sql, "cancel_requested", lambda *_: set())
+            ctx.point_of_no_return()
+        if then == "seen" and is_first:
+            current.get().cancel(CancelKind.IN_SAGA)
+        if then == "wait":
+            ctx.sleep("rest", 1)
+        ctx.step("ship", sagas.shop.note, "ship")
+        if then == "continue" and is_first:
+            ctx.continue_as_new()
+
+    assert (sagas.end(sagas.begin(middle))[0], sagas.calls) == (
+        "succeeded",
+        [*BEGUN, "ship"] * (1 + (then == "continue")),
+    )
+    assert "point of no return" in caplog.text
+
+
+def test_the_point_ends_with_its_run(sagas: Sagas) -> None:  # contract: U25, U16
+    def middle(ctx: Context) -> None:
+        if ctx.run_number == 2:
+            ctx.point_of_no_return()
+            ctx.sleep("rest", 1)
+        wait(ctx) if ctx.run_number == 3 else ctx.continue_as_new()
+
+    sagas.shop.run(id := sagas.begin(middle))
+    sagas.jobs.cancel(id)
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, BEGUN * 2 + UNDONE)
+
+
+def test_a_point_in_a_child_or_before_a_compensation_is_a_step_error(sagas: Sagas) -> None:  # contract: U25
+    inner = sagas.declare(Context.point_of_no_return, name="inner")
+    sagas.begin(lambda ctx: ctx.child("middle", inner.prepare()))
+    sagas.begin(lambda ctx: (ctx.point_of_no_return(), ctx.add_compensation("x", sagas.undo.prepare("x"))), name="late")
+    dead = {job.job: job.compensation for job in sagas.jobs.list(error=STEP_ERROR).items}
+    assert dead == {"inner": "outstanding", "late": "past_point"}
+
+
 # --- endings that wait for a person ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("then", ["cancel", "bulk", "replay"])
-@pytest.mark.parametrize("why", ["own error", "step error", "blocked"])
+@pytest.mark.parametrize("why", ["own error", "in a step", "outside retry_on", "step error", "blocked"])
 def test_a_bad_deploy_waits_for_a_person_and_is_reported(sagas: Sagas, why: str, then: str) -> None:  # contract: U21
     def middle(ctx: Context) -> None:
         ctx.sleep("rest", 1)
         if why == "own error" and is_broken:
             raise KeyError
         if is_broken:
-            ctx.step("ship", object)
+            ctx.step("ship", object if why == "step error" else raising(NameError()))
 
     is_broken = True
-    id = sagas.begin(middle)
+    id = sagas.begin(middle, retry_on=(OSError if why == "outside retry_on" else Exception,))
     if why == "blocked":
         sagas.shop.execute("UPDATE rowlock_job SET payload = '['")
     assert (sagas.end(id, 3)[::2], sagas.calls) == (("blocked" if why == "blocked" else "dead", "outstanding"), BEGUN)
@@ -469,6 +616,21 @@ def test_a_bad_deploy_waits_for_a_person_and_is_reported(sagas: Sagas, why: str,
     else:
         assert sagas.jobs.cancel(id) == "pending"
     assert (sagas.end(id), sagas.calls, sagas.reported()) == (CANCELLED, UNDONE, {})
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("pause", [lambda ctx: ctx.sleep("rest", 1), raising(OSError())], ids=["wait", "retry"])
+def test_an_early_return_drops_no_compensation(sagas: Sagas, pause: Middle) -> None:  # contract: U12
+    @sagas.shop.job()
+    def order(ctx: Context) -> None:
+        if "charge" in sagas.calls:
+            return
+        ctx.add_compensation("refund", sagas.undo.prepare("refund"))
+        ctx.step("charge", sagas.shop.note, "charge")
+        pause(ctx)
+
+    assert sagas.end(id := order.enqueue().id, 2) == ("dead", "failed", "outstanding")
+    assert (sagas.jobs.get(id).error_class, sagas.reported()["outstanding_compensation"]) == (STEP_ERROR, 1)
 
 
 @only_logic
@@ -495,18 +657,6 @@ def test_a_key_reaches_a_job_that_waits_for_a_person(sagas: Sagas, then: str) ->
         assert order.signal(paid, True) == id
         sagas.jobs.replay(id)
     assert (sagas.end(id)[0], sagas.calls) == (("cancelled", UNDONE) if then == "cancel" else ("succeeded", BEGUN))
-
-
-def test_the_cancel_of_a_dead_job_needs_its_key(sagas: Sagas) -> None:  # contract: U21
-    order = sagas.declare(raising(KeyError()), max_attempts=1).using(key="k")
-    sagas.shop.run(id := order.enqueue().id)
-    other = order.enqueue().id
-    with pytest.raises(KeyTaken):
-        sagas.jobs.cancel(id)
-    assert sagas.jobs.cancel(state="dead").conflicts == 1
-    sagas.jobs.cancel(other)
-    sagas.jobs.cancel(id)
-    assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
 
 
 @only_logic
@@ -546,7 +696,7 @@ def test_nothing_interrupts_a_compensation_that_needs_many_tries(sagas: Sagas) -
     ):
         with pytest.raises(InvalidState):
             refused()
-    order.signal(paid, True, id=id)
+    sagas.t.databases["default"].run(sql.send, id, "paid", "true", None)  # a signal that commits late
     other = sagas.shop.day.using(lock="stock").enqueue(1).id
     sagas.t.drain()
     assert (sagas.jobs.get(other).state, sagas.calls.pop()) == ("succeeded", 1)
@@ -669,7 +819,7 @@ def test_a_blocked_compensation_is_reported_like_a_dead_one(sagas: Sagas) -> Non
     sagas.failing.add("refund")
     sagas.jobs.cancel(id := sagas.begin())
     sagas.t.drain()
-    sagas.shop.execute("UPDATE rowlock_job SET state = 'blocked' WHERE job = 'undo'")
+    sagas.shop.execute("UPDATE rowlock_job SET state = 'blocked', finished_at = run_at WHERE job = 'undo'")
     assert (sagas.end(id), sagas.reported()["outstanding_compensation"]) == (("dead", "cancelled", "running"), 1)
     sagas.failing.clear()
     sagas.jobs.replay(id)
@@ -740,7 +890,9 @@ def test_dead_and_blocked_children_never_run_after_their_parents_compensation(sa
     id = sagas.begin(
         lambda ctx: ctx.children("middle", [inner.prepare(), day.prepare(1), day.using(delay=1).prepare(2)])
     )
-    sagas.shop.execute("UPDATE rowlock_job SET state = 'blocked' WHERE job = 'day' AND state = 'pending'")
+    sagas.shop.execute(
+        "UPDATE rowlock_job SET state = 'blocked', finished_at = run_at WHERE job = 'day' AND state = 'pending'"
+    )
     sagas.jobs.cancel(id)
     assert (sagas.end(id), sagas.calls) == (CANCELLED, [*BEGUN, *INNER, *INNER_UNDONE, "refund", "release"])
     assert sorted(job.state for job in sagas.jobs.list(job="day").items) == ["cancelled", "dead"]
@@ -769,7 +921,7 @@ def test_a_parent_waits_for_a_child_whose_compensation_is_dead(sagas: Sagas) -> 
     assert {"stuck_wait", "outstanding_compensation"} <= sagas.reported().keys()
     sagas.failing.clear()
     sagas.jobs.replay(job="inner")
-    assert (sagas.end(id), sagas.calls[4:]) == (("dead", "failed", "done"), [*INNER_UNDONE, "refund", "release"])
+    assert (sagas.end(id), sagas.calls[4:]) == (("dead", "rejected", "done"), [*INNER_UNDONE, "refund", "release"])
 
 
 @pytest.mark.parametrize("then", ["replay", "purge"])
@@ -783,7 +935,7 @@ def test_a_child_that_died_of_a_step_error_keeps_its_parent_waiting(sagas: Sagas
     assert (sagas.end(id)[0], sagas.calls, sagas.reported()["stuck_wait"]) == ("pending", BEGUN, 1)
     function = int
     getattr(sagas.jobs, then)(job="child")
-    assert (sagas.end(id)[0], sagas.calls) == (("succeeded", BEGUN) if then == "replay" else ("dead", UNDONE))
+    assert (sagas.end(id)[0], sagas.calls) == ("succeeded" if then == "replay" else "dead", BEGUN)
 
 
 @only_logic

@@ -481,7 +481,7 @@ async def test_a_refusal_that_is_not_utf8_is_readable() -> None:  # contract: C8
 
 
 def test_a_sync_call_does_not_wait_forever_for_an_async_creator(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rowlock.store.bridge.CONNECT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("rowlock.store.connections.bridge.CONNECT_TIMEOUT_S", 0.05)
     gave_up = threading.Event()
 
     async def creator() -> None:

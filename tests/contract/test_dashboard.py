@@ -28,7 +28,19 @@ from support.jobtable import JobTable
 from support.visitor import ADA, EVE, Visitor, by_name
 from support.waiting import wait_until
 
-PAGES = ("/", "/jobs", "/failures", "/charts", "/batches", "/queues", "/schedules", "/limits", "/workers", "/audit")
+PAGES = (
+    "/",
+    "/jobs",
+    "/failures",
+    "/workflows",
+    "/charts",
+    "/batches",
+    "/queues",
+    "/schedules",
+    "/limits",
+    "/workers",
+    "/audit",
+)
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>{{ 7*7 }}"
 PASSWORD = "a long enough password"
 
@@ -208,6 +220,8 @@ def test_hostile_strings_are_escaped(ada: Visitor, shop: App, table: JobTable) -
         conn.execute(schema.attempt.insert().values(**row, error_location=HOSTILE, error_text=f"{HOSTILE}\n{HOSTILE}"))
         conn.execute(schema.batch.insert().values(job=HOSTILE, request="{}", created_at=now))
         conn.execute(schema.limit.insert().values(name=HOSTILE, concurrency=1))
+        wait = {"job_id": dead, "name": HOSTILE, "number": 1, "kind": "sleep", "status": "waiting", "value": "null"}
+        conn.execute(schema.step.insert().values(**wait, started_at=now, saved_at=now))
     table.db.run(write_alive, HOSTILE, HOSTILE[:60], {HOSTILE: 1})
     shop.queues.pause(HOSTILE[:100], by=HOSTILE)
     table.db.run(add, {(HOSTILE, HOSTILE): Counters(1)})

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
+from sqlalchemy.orm import Session
 
 from rowlock import App, Dead, Every
 from rowlock.web.pages import schedules
@@ -59,3 +61,15 @@ def test_broken_schedules_are_reported(shop: App, app_factory: Callable[..., App
     said = Visitor(app_factory().dashboard(authorize=by_name), EVE).text("/schedules")
     assert "and 2 others" in said
     assert "has no job" in said
+
+
+def test_a_change_ignores_the_session_that_a_middleware_has_bound(shop: App) -> None:
+    # contract: E2
+    dashboard = shop.dashboard(authorize=by_name)
+
+    async def middleware(*request: Any) -> None:
+        with shop.bind(Session()):
+            await dashboard(*request)
+
+    Visitor(middleware, ADA).post("/schedules", action="delete", name="user/0")
+    assert [each.name for each in shop.schedules.list()] == ["user/1", "user/2"]

@@ -132,7 +132,7 @@ def test_the_successor_runs_however_its_predecessor_ends(
         t.advance("1h")
     else:
         with engine.begin() as conn:
-            conn.execute(schema.job.update().values(state="blocked"))
+            conn.execute(schema.job.update().values(state="blocked", finished_at=schema.job.c.run_at))
     if end == "swept":
         t.advance(days=40)
         t.sweep()

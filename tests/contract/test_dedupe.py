@@ -16,6 +16,7 @@ from rowlock.store import schema
 from rowlock.store.types import Clock
 from rowlock.testing import TestApp
 from support.databases import Database
+from support.jobtable import with_end
 from support.waiting import wait_until
 
 AppFactory = Callable[..., App]
@@ -63,7 +64,7 @@ class Case:
             "state": "succeeded",
         }
         with self.engine.begin() as connection:
-            connection.execute(schema.job.insert().values(**{**row, **columns}))
+            connection.execute(schema.job.insert().values(with_end(row | columns, NOON)))
             return connection.execute(sa.select(sa.func.max(schema.job.c.id))).scalar_one()
 
     def rows(self) -> list[Any]:
@@ -88,8 +89,8 @@ def case(engine: sa.Engine) -> Iterator[Case]:
 
 
 def documented() -> Iterator[tuple[str, str, str]]:
-    """The cells of the table in docs/unique-jobs.md: a state, a column's title, and the answer."""
-    text = (Path(__file__).parents[2] / "docs" / "unique-jobs.md").read_text()
+    """The cells of the table in docs/guides/write-jobs/unique-jobs.md: a state, a column's title, and the answer."""
+    text = (Path(__file__).parents[2] / "docs" / "guides/write-jobs/unique-jobs.md").read_text()
     table = text.partition("| the earlier job is |")[2].partition("\n\n")[0]
     titles, _, *lines = [[cell.strip() for cell in line.strip("| ").split("|")] for line in table.splitlines()]
     for state, *answers in lines:
@@ -276,8 +277,8 @@ def test_the_age_is_by_the_databases_clock(
             first = charge.using(key=f"{zone}{ms}").enqueue()
             with engine.begin() as conn:
                 conn.exec_driver_sql(
-                    f"UPDATE rowlock_job SET state = 'succeeded', created_at = {plus('created_at', f'-{ms}')}"
-                    f" WHERE id = {first.id}"
+                    f"UPDATE rowlock_job SET state = 'succeeded', finished_at = run_at,"
+                    f" created_at = {plus('created_at', f'-{ms}')} WHERE id = {first.id}"
                 )
             with engine.begin() as conn:
                 if zone:
@@ -390,7 +391,7 @@ def test_deduplication_works_in_a_handlers_transaction(
     app = app_factory(jobs, settings={"database": {"default": {"url": database.url}}, "job": {"poll_ms": 10}})
     first = charge.using(key="k").enqueue()
     with engine.begin() as connection:
-        connection.execute(schema.job.update().values(state="succeeded"))
+        connection.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.run_at))
     made = order.enqueue()
     with app.worker_thread():
         wait_until(lambda: app.jobs.get(made.id).state is State.SUCCEEDED)

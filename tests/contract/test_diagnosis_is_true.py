@@ -147,7 +147,13 @@ async def test_as_many_jobs_start_first_as_are_said_to_be_ahead(
     holder, parked = shop.locked.enqueue_many(["holder", "parked"])
     shop.change(holder, **RUNNING | {"lease_expires_at": datetime.now(UTC) + timedelta(hours=1)})
     shop.change(parked, wait_key="of its lock")
-    for skipped in ({"job": "gone"}, {"attempt": 9}, {"expires_at": PAST}, {"wait_key": "held"}, {"priority": 101}):
+    for skipped in (
+        {"job": "gone"},
+        {"attempt": 9},
+        {"expires_at": PAST},
+        {"wait_key": "held", "hold": "debounce"},
+        {"priority": 101},
+    ):
         shop.change(shop.work.enqueue("skipped"), **skipped)
     job = shop.work.enqueue_many(["ahead", "this", "behind"])[1]
     shop.work.using(priority=1).enqueue("ahead")

@@ -15,8 +15,8 @@ from rowlock import App
 from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.model.settlement import success
 from rowlock.model.suspects import Admit
-from rowlock.store import direct
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.connections.driver import direct
 from rowlock.store.jobs.claim import peek, settle_and_claim
 from rowlock.store.jobs.renew import renew
 from rowlock.store.jobs.settle import settle
@@ -143,7 +143,7 @@ async def test_a_claim_takes_two_round_trips(
     proxy: Proxy, table: JobTable, given: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: L6
-    monkeypatch.setattr("rowlock.store.engines.IDLE_BEFORE_CHECK", 3600)  # a check is a round trip, too
+    monkeypatch.setattr("rowlock.store.connections.pool.IDLE_BEFORE_CHECK", 3600)  # a check is a round trip, too
     source = table.source()
     target: Any = proxy.url + ("?read_timeout=30" if given == "URL for PyMySQL" else "")
     url = sa.make_url(proxy.url).set(drivername=f"mysql+{given}", query={"charset": "utf8mb4"})

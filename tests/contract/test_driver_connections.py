@@ -4,38 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import inspect
 import json
 import os
-import sqlite3
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import anyio
 import asyncpg
 import psycopg
 import psycopg2
 import psycopg2.extras
 import pytest
 import sqlalchemy as sa
-from psycopg.rows import dict_row
-from psycopg.types.json import JsonbDumper
-from psycopg.types.string import TextLoader
 
 from rowlock import App, JobGroup, Signal
-from rowlock.errors import ConnectionTypeError, EnqueueBusy, TransactionConflict, WrongDatabase
+from rowlock.errors import ConnectionTypeError, EncodeError, EnqueueBusy, TransactionConflict, WrongDatabase
 from support.databases import Database, SQLite, make_database
+from support.drivers import TEXT, Caller, connect
 from support.pooler import found, pooled
+from support.proxy import Proxy
 from support.urls import plain
 from support.waiting import wait_until_async
 
 pytestmark = pytest.mark.rest
 
 APPROVAL = Signal[str]("approval")
-TEXT = "é 😀 100% :name $1 ?"
 POSTGRESQL = ["psycopg", "psycopg-async", "psycopg2", "asyncpg", "asyncpg-pool"]
 POOLED = ["psycopg-pgbouncer", "psycopg-async-pgbouncer", "asyncpg-pgbouncer"]
 MYSQL = ["pymysql", "MySQLdb"]
@@ -49,106 +46,6 @@ def drivers(**names: list[str]) -> Any:
 
 EACH = drivers(sqlite=["sqlite3"], postgresql=POSTGRESQL + POOLED, mariadb=MYSQL, mysql=MYSQL)
 ON_POSTGRESQL = drivers(postgresql=POSTGRESQL)
-
-
-async def done(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
-
-
-class Caller:
-    """An application's connection, with unusual rows and codecs. Its methods hide whether the driver is async."""
-
-    def __init__(self, raw: Any, driver: str) -> None:
-        self.raw, self.is_asyncpg, self.is_async = raw, "asyncpg" in driver, "async" in driver
-
-    async def sql(self, statement: str) -> Any:
-        if self.is_asyncpg:
-            return await self.raw.fetchrow(statement)
-        cursor = self.raw.cursor()
-        await done(cursor.execute(statement))
-        rows = await done(cursor.fetchall()) if cursor.description else [None]
-        await done(cursor.close())
-        return rows[0]
-
-    async def call(self, owner: Any, method: str, *args: Any, **options: Any) -> Any:
-        return await done(getattr(owner, f"a{method}" if self.is_async else method)(*args, **options))
-
-    async def enqueue(self, job: Any, **options: Any) -> Any:
-        return await self.call(job.using(self.raw, **options), "enqueue", TEXT)
-
-    async def begin(self) -> None:
-        if self.is_asyncpg or self.autocommits:
-            await self.sql("BEGIN")
-
-    async def end(self, how: str) -> None:
-        await (self.sql(how) if self.is_asyncpg or self.autocommits else done(getattr(self.raw, how)()))
-
-    @property
-    def autocommits(self) -> bool:
-        if isinstance(self.raw, sqlite3.Connection):
-            return self.raw.isolation_level is None
-        return self.is_asyncpg or getattr(self.raw, "get_autocommit", lambda: self.raw.autocommit)()
-
-    async def habits(self) -> Any:
-        """Return what the application's own statements get."""
-        time = "CAST('2020-01-01 00:00:00' AS {})".format("datetime" if hasattr(self.raw, "ping") else "timestamptz")
-        row = await self.sql(f"SELECT 'text' AS a, {'1' if isinstance(self.raw, sqlite3.Connection) else time} AS b")
-        return type(row), dict(row), self.autocommits
-
-
-class Record(asyncpg.Record):
-    def __iter__(self) -> Any:
-        return iter(self.keys())
-
-
-async def time_as_text(raw: Any) -> None:
-    await raw.set_type_codec("timestamptz", schema="pg_catalog", encoder=str.strip, decoder=str)
-
-
-@asynccontextmanager
-async def connect(driver: str, url: sa.URL, *, autocommit: bool = False) -> AsyncIterator[Caller]:
-    dsn, is_pooled = url.set(drivername="postgresql").render_as_string(hide_password=False), "pgbouncer" in driver
-    if driver == "asyncpg-pool":
-        pool = asyncpg.create_pool(dsn, min_size=1, max_size=1, record_class=Record, init=time_as_text)
-        async with pool, pool.acquire() as raw:
-            yield Caller(raw, driver)
-        return
-    if driver.startswith("asyncpg"):
-        raw = await asyncpg.connect(dsn, record_class=Record, statement_cache_size=0 if is_pooled else 100)
-        await time_as_text(raw)
-    elif driver == "psycopg2":
-        raw = psycopg2.connect(dsn, cursor_factory=psycopg2.extras.RealDictCursor)
-        raw.autocommit = autocommit
-        psycopg2.extensions.register_type(psycopg2.extensions.new_type((1184,), "TIME", lambda text, _: text), raw)
-    elif driver.startswith("psycopg"):
-        is_async = "async" in driver
-        kind: Any = psycopg.AsyncConnection if is_async else psycopg.Connection
-        cursor = psycopg.AsyncRawCursor if is_async else psycopg.RawCursor
-        options = {"prepare_threshold": None} if is_pooled else {}
-        raw = await done(
-            kind.connect(dsn, autocommit=autocommit, row_factory=dict_row, cursor_factory=cursor, **options)
-        )
-        raw.adapters.register_loader("timestamptz", TextLoader)
-        raw.adapters.register_dumper(list, JsonbDumper)
-    elif driver == "sqlite3":
-        raw = sqlite3.connect(str(url.database), isolation_level=None if autocommit else "DEFERRED")
-        raw.row_factory = lambda cursor, row: {
-            each[0]: value for each, value in zip(cursor.description, row, strict=True)
-        }
-        raw.text_factory = bytes
-    else:
-        module = pytest.importorskip(driver)
-        engine = sa.create_engine(url.set(drivername=f"mysql+{driver.lower()}"))
-        options = engine.dialect.create_connect_args(engine.url)[1]
-        del options["client_flag"]  # SQLAlchemy's FOUND_ROWS
-        codecs = dict(pytest.importorskip(f"{driver}.converters").conversions)
-        del codecs[12]  # DATETIME
-        cursor = pytest.importorskip(f"{driver}.cursors").SSDictCursor
-        raw = module.connect(**options, autocommit=autocommit, cursorclass=cursor, conv=codecs, use_unicode=False)
-    try:
-        yield Caller(raw, driver)
-    finally:
-        await done(raw.close())
 
 
 @pytest.fixture
@@ -363,19 +260,6 @@ def test_an_enqueue_keeps_no_reference_to_the_connection(app: App, send: Any, da
         gc.enable()
 
 
-@drivers(sqlite=["sqlite3"], postgresql=["psycopg", "psycopg-async", "asyncpg-pool"])
-async def test_other_calls_are_refused(app: App, send: Any, ping: Any, caller: Any, database: Database) -> None:
-    # contract: E2 Z1
-    async with caller() as own:
-        with pytest.raises(ConnectionTypeError, match="but no other calls"):
-            await own.call(app.jobs, "cancel", 1, connection=own.raw)
-        with app.bind(own.raw), pytest.raises(ConnectionTypeError), app.batch(then=ping):
-            pass
-        with pytest.raises(ConnectionTypeError, match="aenqueue" if own.is_async else "block the event loop"):
-            await done(getattr(ping.using(own.raw), "enqueue" if own.is_async else "aenqueue")())
-    assert committed(database) == [0, 0, 0]
-
-
 @drivers(postgresql=["psycopg"])
 async def test_pipeline_mode_is_refused(send: Any, caller: Any) -> None:
     # contract: E2 Z1
@@ -437,3 +321,78 @@ async def test_the_tables_can_be_in_a_schema(
         await own.end("commit")
     assert app.jobs.get(id).key == "k"
     await app.aclose()
+
+
+@drivers(postgresql=["psycopg-async", "asyncpg", "asyncpg-pool"])
+@pytest.mark.parametrize("server", ["blocked", "silent"])
+@pytest.mark.parametrize("library", ["anyio", "asyncio"])
+async def test_a_timeout_during_an_enqueue_is_raised_as_a_timeout(
+    app: App, send: Any, driver: str, database: Database, engine: sa.Engine, server: str, library: str
+) -> None:
+    # contract: E2
+    async def expire_later(expire: Callable[[], object]) -> None:
+        await wait_until_async(database.waiting)
+        if server == "silent":
+            proxy.mode("blackhole")
+        expire()
+
+    async def request() -> None:
+        async with asyncio.timeout(None) as timeout:
+            with anyio.fail_after(None) as scope:
+                expiries = {"anyio": lambda: setattr(scope, "deadline", 0), "asyncio": lambda: timeout.reschedule(0)}
+                timers.append(asyncio.create_task(expire_later(expiries[library])))
+                # asyncio cancels only once, so the block's own ROLLBACK would fail on the lost connection.
+                has_block = not (own.is_asyncpg and library == "asyncio" and server == "silent")
+                async with own.raw.transaction() if has_block else nullcontext(await own.begin()):
+                    await own.sql("INSERT INTO business VALUES (1)")
+                    await own.enqueue(send, key="k", debounce=60)
+
+    timers: list[Any] = []
+    with Proxy(database.url) as proxy, engine.connect() as holder:
+        holder.exec_driver_sql("LOCK TABLE rowlock_debounce IN EXCLUSIVE MODE")
+        async with connect(driver, sa.make_url(proxy.url)) as own:
+            with pytest.raises(TimeoutError):
+                await request()
+            await asyncio.gather(*timers)
+            if own.is_asyncpg:
+                with suppress(asyncpg.InterfaceError):
+                    own.raw.terminate()
+    await app.aclose()
+    assert committed(database) == [0, 0, 0]
+
+
+@drivers(postgresql=["asyncpg"])
+@pytest.mark.parametrize("name", ["_check_open", "_stmt_exclusive_section", "_get_statement", "_execute"])
+async def test_an_asyncpg_without_a_private_name_is_refused(
+    send: Any, caller: Any, database: Database, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    # contract: E2 Z1
+    async with caller() as own:
+        await own.enqueue(send)  # Rowlock's own connections would need the name, too
+        with monkeypatch.context() as patch:
+            patch.delattr(asyncpg.Connection, name)
+            with pytest.raises(ConnectionTypeError, match=name):
+                await own.enqueue(send)
+        assert committed(database) == [0, 1, 0]
+        assert (await own.enqueue(send)).created
+
+
+@drivers(postgresql=["psycopg", "psycopg-async", "psycopg2", "asyncpg"])
+async def test_a_latin1_connection_leaves_no_part_of_a_write(
+    app: App, send: Any, ping: Any, caller: Any, database: Database, driver: str
+) -> None:
+    # contract: E2
+    calls = [ping.prepare(), *(send.prepare("plain") for _ in range(1_000)), send.prepare(TEXT)]
+    id = ping.enqueue().id
+    async with caller() as own:
+        if driver == "psycopg2":
+            own.raw.set_client_encoding("LATIN1")
+        await own.sql("SET client_encoding = LATIN1")
+        await own.begin()
+        await own.sql("INSERT INTO business VALUES (1)")
+        with pytest.raises(asyncpg.DataError if own.is_asyncpg else EncodeError):
+            await own.call(app, "enqueue_many", calls, connection=own.raw)
+        await own.call(app.jobs, "cancel", id, by=TEXT, connection=own.raw)
+        await own.end("commit")
+    assert committed(database) == [1, 1, 0]
+    assert [entry.by for entry in app.audit.list().items] == [TEXT]

@@ -140,7 +140,7 @@ def test_an_ended_record_frees_its_key(app: App, send: Any, engine: sa.Engine, s
     # contract: E4
     first = send.using(key="k").enqueue(Text())
     with engine.begin() as conn:
-        conn.execute(sa.text(f"UPDATE rowlock_job SET state = '{state}'"))
+        conn.execute(sa.text(f"UPDATE rowlock_job SET state = '{state}', finished_at = run_at"))
     again = send.using(key="k").enqueue(Text())
     assert again.created
     assert again.id > first.id
@@ -347,7 +347,7 @@ def test_nothing_of_the_library_unpickles_or_evaluates() -> None:
 async def test_an_enqueue_is_one_statement(
     app: App, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rowlock.store.engines.IDLE_BEFORE_CHECK", 3600)  # a check is a statement, too
+    monkeypatch.setattr("rowlock.store.connections.pool.IDLE_BEFORE_CHECK", 3600)  # a check is a statement, too
     if not hasattr(engine.dialect, "skip_autocommit_rollback"):
         pytest.skip("needs SQLAlchemy 2.0.43")
 

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App
 from rowlock.errors import NotFound
-from rowlock.store import engines
+from rowlock.store.connections import pool
 from support.own import OwnPostgres, OwnServer
 from support.proxy import Proxy
 from support.urls import async_url, plain, sync_url
@@ -80,5 +80,5 @@ async def test_reads_leave_a_former_primary(old: OwnServer, new: OwnServer, monk
         connected_after = await readers(router.url, id, cleanup)
         router.redirect(new.url)
         await assert_found(connected_after)
-        monkeypatch.setattr(engines, "IDLE_BEFORE_CHECK", 0)
+        monkeypatch.setattr(pool, "IDLE_BEFORE_CHECK", 0)
         await assert_found(connected_before)

@@ -1,4 +1,4 @@
-"""The rules of docs/foundations.md that no other test states as a whole."""
+"""The rules of docs/is-it-for-me/foundations.md that no other test states as a whole."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_failures_and_timeouts_are_retried_until_the_job_is_dead() -> None:
 @pytest.mark.foundation("A table declares how long its rows are kept, and one sweeper serves all tables")
 def test_one_sweep_serves_the_job_table_and_the_users_tables() -> None:
     app = App("sqlite:////nowhere/at/all.db")
-    job = app.job(max_attempts=1, timeout=1)(nothing)
+    job = app.job(max_attempts=1, timeout=30)(nothing)
     columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("created_at", sa.DateTime)
     message = sa.Table("message", sa.MetaData(), *columns)
     app.lifecycle(message, Lifecycle("transient", retention=Retention("10d")))
@@ -108,7 +108,7 @@ def test_one_sweep_serves_the_job_table_and_the_users_tables() -> None:
 @pytest.mark.foundation("A table's class decides whether it may live in a telemetry database. A queue never does")
 def test_the_audit_log_moves_to_the_telemetry_database_and_the_jobs_stay() -> None:
     app = App(databases={"default": "sqlite:////nowhere/main.db", "telemetry": "sqlite:////nowhere/telemetry.db"})
-    job = app.job(max_attempts=1, timeout=1)(nothing)
+    job = app.job(max_attempts=1, timeout=30)(nothing)
     with TestApp(app) as case:
         job.enqueue()
         app.queues.pause("default", database="default")
@@ -138,7 +138,7 @@ def test_declaring_a_subscription_opens_no_database(tmp_path: Path) -> None:
 
 @pytest.mark.foundation("A lease is renewed before half of it has passed")
 async def test_the_lease_of_a_row_is_renewed_before_its_half(
-    app_factory: Callable[..., App], database: Database
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     live, ends = Live(app_factory, database), []
     mail = Queue(live, "lease", seconds=60)
@@ -146,8 +146,9 @@ async def test_the_lease_of_a_row_is_renewed_before_its_half(
     @mail.subscribe()
     async def send() -> None:
         ends.append(mail.rows()[0].locked_until)
-        current.get().renewed_at -= 25  # as if that many seconds had passed
-        await mail.until(lambda rows: rows[0].locked_until > ends[0], timeout=4)
+        later = current.get().renewed_at + 25
+        monkeypatch.setattr("rowlock.worker.lease_renewer.monotonic", lambda: later)
+        await mail.until(lambda rows: rows[0].locked_until > ends[0])
         ends.append(mail.rows()[0].locked_until)
 
     mail.add("hello")

@@ -6,9 +6,9 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.engine import make_url
 
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.types import Source
 from support.databases import Database
 

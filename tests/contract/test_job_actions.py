@@ -17,6 +17,7 @@ from rowlock.store.admin import bulk
 from rowlock.testing import TestApp
 from rowlock.types import BulkResult
 from support.cli import commands
+from support.jobtable import with_end
 
 jobs = JobGroup()
 calls: list[str] = []
@@ -41,7 +42,9 @@ def app(app_factory: Callable[..., App]) -> App:
 
 
 def update(app: App, ids: list[int] | None = None, **values: Any) -> None:
-    statement = schema.job.update().where(sa.true() if ids is None else schema.job.c.id.in_(ids)).values(values)
+    statement = (
+        schema.job.update().where(sa.true() if ids is None else schema.job.c.id.in_(ids)).values(with_end(values))
+    )
     app.databases["default"].run(lambda conn, _db: conn.execute(statement).rowcount)
 
 

@@ -36,6 +36,8 @@ SAMPLES: dict[str, tuple[Any, dict[str, Any]]] = {
     "since": ("1h", {"created_at": timedelta(0)}),
     "older_than": ("2d", {"created_at": timedelta(days=-3)}),
     "waiting": (True, {}),
+    "step": ("last nap", {}),
+    "compensation": ("dropped", {"compensation": "dropped"}),
     "search": ("needle", {"payload": '"needle"'}),
 }
 """For each filter a value, and the columns that make a pending job match it. A timedelta is relative to now."""
@@ -48,8 +50,14 @@ def add_jobs(table: JobTable, name: str) -> int:
     columns = {each: now + value if isinstance(value, timedelta) else value for each, value in SAMPLES[name][1].items()}
     [_], [id], [_] = table.add(**usual), table.add(**usual | columns), table.add(**usual)
     with table.db.engine().connect() as conn, table.db.transaction(conn):
-        if name == "waiting":
-            row = {"job_id": id, "name": "nap", "number": 1, "kind": "sleep", "status": "waiting"}
+        if name in {"waiting", "step"}:
+            row = {
+                "job_id": id,
+                "name": "last nap" if name == "step" else "nap",
+                "number": 1,
+                "kind": "sleep",
+                "status": "waiting",
+            }
             conn.execute(schema.step.insert().values(**row, value="null", started_at=now, saved_at=now))
         if name == "batch":
             add(conn, table.db, [(Batch(begin(conn, table.db, "a", "{}")), id)])
@@ -58,7 +66,7 @@ def add_jobs(table: JobTable, name: str) -> int:
 
 def test_every_filter_is_typed_documented_and_has_a_sample() -> None:  # contract: O1
     assert JobFilter.__annotations__.keys() - {"search_payloads"} == FILTERS.keys() == SAMPLES.keys()
-    guide = (Path(__file__).parents[2] / "docs/search.md").read_text(encoding="utf-8")
+    guide = (Path(__file__).parents[2] / "docs/guides/watch-and-repair/search.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (`.*?) \|", guide.partition("## Filters")[2], re.MULTILINE)
     assert set(re.findall(r"`(\w+)`", " ".join(rows))) == FILTERS.keys() - {"search"}
 

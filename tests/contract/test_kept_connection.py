@@ -13,8 +13,10 @@ from sqlalchemy.util import await_only
 
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable
-from rowlock.store import direct, engines, kept_connection
-from rowlock.store.database import Database as Store
+from rowlock.store.connections import pool
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.connections.driver import direct
+from rowlock.store.connections.lines import Line, in_line
 from support.databases import Database
 from support.live import Live
 from support.proxy import Proxy
@@ -37,8 +39,26 @@ def poll_until(conn: sa.Connection, db: Store, began: asyncio.Event, done: async
 
 
 def checked_out(db: Store) -> int:
-    pool: Any = db.async_engine().pool
-    return pool.checkedout()
+    return db.worker_connections().pool.checkedout()
+
+
+async def query(db: Store, function: Callable[..., Any], *args: Any) -> Any:
+    return await in_line(Line.CLAIM, db.aread(function, *args))
+
+
+def age(db: Store, entry: str) -> None:
+    kept = db.worker_connections()._kept
+    assert kept is not None
+    kept.info[entry] -= pool.IDLE_BEFORE_CHECK
+
+
+async def three_at_once(db: Store, function: Callable[..., Any] = poll) -> set[Any]:
+    def meet(conn: sa.Connection, db: Store) -> Any:
+        await_only(barrier.wait())
+        return function(conn, db)
+
+    barrier = asyncio.Barrier(3)
+    return set(await asyncio.gather(*(query(db, meet) for _ in range(3))))
 
 
 @pytest.fixture
@@ -50,7 +70,6 @@ def proxy(migrated_database: Database) -> Iterator[Proxy]:
 @asynccontextmanager
 async def keeping(target: Any, **options: Any) -> AsyncGenerator[Store]:
     db = Store("default", target, **options)
-    db.keep_connection()
     try:
         yield db
     finally:
@@ -66,82 +85,72 @@ async def test_a_worker_keeps_a_connection_until_it_stops(app_factory: Callable[
 
     async with live.worker():
         db = live.app.databases["default"]
-        await wait_until_async(lambda: db._kept is not None and db._kept._conn is not None)
-    assert checked_out(db) == 0
+        connections = db.worker_connections()
+        await wait_until_async(lambda: connections._kept is not None)
+    assert not connections.pool.opened_at
 
 
 async def test_only_the_short_way_keeps_its_connection(migrated_database: Database) -> None:
     # contract: K2
     async with keeping(migrated_database.url) as db:
-        await db.aread(poll)
+        await query(db, poll)
         assert checked_out(db) == 1
-        await db.aread(lambda conn, _: conn.execute(ONE).all())
+        await query(db, lambda conn, _: conn.execute(ONE).all())
         assert checked_out(db) == 0
-        await asyncio.gather(*(db.aread(poll) for _ in range(3)))
+        await three_at_once(db)
         assert checked_out(db) == 1
-        await db.release_connection()
-        await db.aread(poll)
-        assert checked_out(db) == 0
 
 
-async def test_a_limited_pool_and_a_given_engine_keep_none(migrated_database: Database, engine: sa.Engine) -> None:
+async def test_a_given_engine_keeps_none(migrated_database: Database, engine: sa.Engine) -> None:
     # contract: K2
-    for target, pool in ((migrated_database.url, 1), (engine, None)):
-        async with keeping(target, pool=pool) as db:
-            await db.aread(poll)
-            assert checked_out(db) == 0
+    async with keeping(engine) as db:
+        await query(db, poll)
+        assert checked_out(db) == 0
 
 
-async def test_all_expired_connections_are_replaced_in_turn(
-    migrated_database: Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_read_only_error_replaces_all_connections(migrated_database: Database) -> None:
     # contract: K2
     async with keeping(migrated_database.url) as db:
-        old = set(await asyncio.gather(*(db.aread(poll) for _ in range(3))))
-        monkeypatch.setattr(kept_connection, "AFTER_FAILURE_S", 600.0)
-        db.expire_connections()
-        new = {await db.aread(poll) for _ in old}
-        assert len(new - old) == len(old) > 1
+        old = await three_at_once(db)
+        db.trust.note_read_only()
+        assert len(await three_at_once(db) - old) == 3
 
 
 async def test_an_idle_connection_is_pinged(proxy: Proxy) -> None:
     # contract: K2
     async with keeping(proxy.url) as db:
-        first = await db.aread(poll)
-        assert db._kept is not None
-        db._kept._used_at -= engines.IDLE_BEFORE_CHECK
+        first = await query(db, poll)
+        age(db, pool.USED_AT)
         proxy.mode("reset")
         proxy.mode("pass")
-        assert await db.aread(poll) is not first
+        assert await query(db, poll) is not first
 
 
 async def test_a_busy_connection_is_checked_too(proxy: Proxy) -> None:
     # contract: V2
     async with keeping(proxy.url) as db:
-        first = await db.aread(poll)
-        assert db._kept is not None
-        assert db._kept._conn is not None
-        db._kept._conn.info[engines.WRITABLE_AT] -= engines.IDLE_BEFORE_CHECK
+        first = await query(db, poll)
+        age(db, pool.WRITABLE_AT)
         proxy.mode("reset")
         proxy.mode("pass")
-        assert await db.aread(poll) is not first
+        assert await query(db, poll) is not first
 
 
 async def test_a_check_that_hangs_replaces_all_connections(proxy: Proxy) -> None:
     # contract: K2
     def poll_and_age(conn: sa.Connection, db: Store) -> Any:
-        conn.info[engines.WRITABLE_AT] -= engines.IDLE_BEFORE_CHECK
+        conn.info[pool.WRITABLE_AT] -= pool.IDLE_BEFORE_CHECK
         return poll(conn, db)
 
     async with keeping(proxy.url) as db:
-        old = set(await asyncio.gather(*(db.aread(poll_and_age) for _ in range(3))))
+        old = await three_at_once(db, poll_and_age)
         proxy.after(b"", "blackhole")  # whatever is sent next
-        call = asyncio.create_task(db.aread(poll))
+        call = asyncio.create_task(query(db, poll))
         await asyncio.to_thread(proxy.cut.wait)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        assert not old & {await db.aread(poll) for _ in old}
+        assert not old & await three_at_once(db)
 
 
 async def test_a_disconnect_of_another_call_replaces_the_connection(proxy: Proxy) -> None:
@@ -152,25 +161,25 @@ async def test_a_disconnect_of_another_call_replaces_the_connection(proxy: Proxy
 
     began, done = asyncio.Event(), asyncio.Event()
     async with keeping(proxy.url) as db:
-        other = asyncio.create_task(db.aread(poll_twice))
+        other = asyncio.create_task(query(db, poll_twice))
         await began.wait()
-        kept = await db.aread(poll)
+        kept = await query(db, poll)
         proxy.mode("reset")
         proxy.mode("pass")
         done.set()
         with pytest.raises(DatabaseUnavailable):
             await other
-        assert await db.aread(poll) is not kept
+        assert await query(db, poll) is not kept
 
 
 async def test_a_cancelled_call_closes_the_connection(migrated_database: Database) -> None:
     # contract: K2
     began = asyncio.Event()
     async with keeping(migrated_database.url) as db:
-        first = await db.aread(poll)
-        call = asyncio.create_task(db.aread(poll_until, began, asyncio.Event()))
+        first = await query(db, poll)
+        call = asyncio.create_task(query(db, poll_until, began, asyncio.Event()))
         await began.wait()
         call.cancel()
         await asyncio.wait([call])
         assert checked_out(db) == 0
-        assert await db.aread(poll) is not first
+        assert await query(db, poll) is not first

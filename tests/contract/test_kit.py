@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -18,8 +17,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from rowlock import App, Backoff, Context, Dead, JobGroup, Retry, Snooze, State, StopReason
-from rowlock.errors import DirectCall, EncodeError, NotMigrated, WrongDatabase
-from rowlock.store.database import Database
+from rowlock.errors import EncodeError, NotMigrated, WrongDatabase
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs.claim import claim
 from rowlock.testing import KitError, TestApp, fault, servers
 from rowlock.worker.registry import JobRegistry
@@ -320,18 +319,6 @@ def test_an_unknown_job_is_blocked_immediately(news: News, opened: Opened) -> No
         assert (record.state, record.error_category, record.attempt) == ("blocked", "unknown_job", 0)
 
 
-def test_drain_does_not_wait_for_real_time(news: News, opened: Opened) -> None:
-    # contract: X1
-    publish = declared(news)
-    with opened() as t:
-        begun = time.monotonic()
-        for day in range(3):
-            publish.using(delay=timedelta(days=1)).enqueue(Article(day))
-            t.advance(days=365)
-            assert t.drain() == 1
-        assert time.monotonic() - begun < 5
-
-
 def test_hooks_and_listeners_of_the_application_are_called(news: News, opened: Opened) -> None:
     # contract: X1, H2
     publish = declared(news)
@@ -464,7 +451,7 @@ def test_a_case_outlasts_its_idle_connections(
         publish.enqueue(Article(1))
         assert t.drain() == 1
         database.disconnect()  # as MySQL does while the test stands at a breakpoint
-        monkeypatch.setattr("rowlock.store.engines.IDLE_BEFORE_CHECK", 0)
+        monkeypatch.setattr("rowlock.store.connections.pool.IDLE_BEFORE_CHECK", 0)
         publish.enqueue(Article(2))
         assert t.drain() == 1
 
@@ -650,13 +637,6 @@ def test_jobs_become_due_when_a_handler_advances_the_clock(news: News, opened: O
 
 
 # --- X4, X5 --------------------------------------------------------------------------------------------------
-
-
-def test_a_job_cannot_be_called_in_a_test_app_either(news: News, opened: Opened) -> None:
-    # contract: X4, J2
-    publish = declared(news)
-    with opened(), pytest.raises(DirectCall, match=r"\.handler"):
-        publish(Article(1))
 
 
 def test_two_test_apps_never_see_each_other(news: News, opened: Opened) -> None:

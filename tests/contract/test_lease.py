@@ -18,8 +18,9 @@ from rowlock.store.jobs.renew import renew, renew_one, verify_holds
 from rowlock.store.jobs.rescue import free
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
+from rowlock.store.workers import in_namespace, write_alive
 from support.databases import Database
-from support.jobtable import LEASE_MS, NOON, JobTable
+from support.jobtable import LEASE_MS, NOON, JobTable, failing
 from support.races import Blocker
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
@@ -350,7 +351,7 @@ def test_rescue_leaves_alone_what_changed_since_it_was_read(jobs: JobTable, data
     later: datetime = NOON + timedelta(hours=1)
     changes = {
         "renewed": "lease_expires_at = :later",
-        "settled": "state = 'succeeded', lease_expires_at = NULL",
+        "settled": "state = 'succeeded', finished_at = run_at, lease_expires_at = NULL",
         "taken": "token = 'new', lease_expires_at = :later",
     }[change]
     with Blocker(database) as holder:
@@ -412,3 +413,13 @@ def test_only_a_dead_workers_leases_are_expired_early(jobs: JobTable) -> None:
     assert seen
     assert [record.id for record in jobs.rescue()] == [dead.id]
     assert {row.state for row in jobs.rows([taken_over.id, other.id])} == {"running"}
+
+
+def test_a_dead_worker_stays_listed_until_its_leases_have_ended(jobs: JobTable) -> None:
+    # contract: K9
+    [hold] = jobs.running(claimed_by="host:1-a")
+    jobs.db.run(write_alive, "host:1-a", "1", {}, "here")
+    with failing(sa.Engine, lambda sql: "UPDATE rowlock_job" in sql, KeyError, 1), pytest.raises(KeyError):
+        jobs.db.run(free, ["host:1-a"])
+    jobs.db.run(free, jobs.db.run(in_namespace, "here"))  # as the next worker does
+    assert ([record.id for record in jobs.rescue()], jobs.db.run(in_namespace, "here")) == ([hold.id], [])

@@ -219,6 +219,7 @@ async def test_rows_that_wait_for_a_key_come_by_priority(live: Live) -> None:
     assert order == [first, high, mid, low]
 
 
+@pytest.mark.usefixtures("unhurried_cleanup")
 async def test_an_embedded_worker_stops_while_holding_rows(
     app_factory: Callable[..., App], database: Database, form: str
 ) -> None:

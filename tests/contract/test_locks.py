@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import timedelta
-from time import monotonic
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -19,11 +19,11 @@ from rowlock.errors import DatabaseUnavailable, DeclarationError, EnqueueValueEr
 from rowlock.model.settlement import State
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import leases, limited
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.wait_lists import wait_list_of
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import LIMITED, JobVersion
 from rowlock.testing import TestApp
 from support.databases import Database
@@ -430,12 +430,11 @@ def test_only_one_claim_waits_for_a_frozen_worker(table: JobTable, database: Dat
     source, other = leases.JobLeases(table.source()), table.another()
     patient = Store("default", database.url, wait_ms=1_000)
     with closing(patient), other.engine().connect() as connection, other.limit_lock(connection):
-        waited = [0.0]
+        patient.limit_lock, waits = Mock(wraps=patient.limit_lock), []
         for _ in plain:
-            begun = monotonic()
             assert locked not in [record.id for record in patient.run(source.claim, 1, Skip(limited=True))]
-            waited.append(monotonic() - begun)
-    assert [one > 0.9 for one in waited] == [False, True, False, False]
+            waits.append(patient.limit_lock.call_count)
+    assert waits == [1, 1, 1]
 
 
 @pytest.mark.databases("postgresql", reason="F5: only PostgreSQL has transaction poolers")

@@ -223,7 +223,8 @@ def test_a_job_continues_with_its_key_its_signals_and_its_values(shop: Shop, is_
     by_key.signal(say, 5)
     t.drain()
     assert (by_key.published(stage), list(t.steps(id))) == (Stage("15"), ["hear:0"])
-    assert (t.jobs.get(id).headers, shop.count("rowlock_signal")) == ('{"from":"é","rowlock-run":"3"}', 0)
+    assert t.jobs.get(id).headers == '{"from":"é","rowlock-continued":"1","rowlock-run":"3"}'
+    assert shop.count("rowlock_signal") == 0
 
 
 def test_dedupe_holds_for_the_current_and_the_previous_run(shop: Shop) -> None:  # contract: U16
@@ -298,8 +299,7 @@ def test_a_continuation_is_all_or_nothing(shop: Shop, monkeypatch: pytest.Monkey
     t.jobs.replay(id)
     t.drain()
     assert shop.calls == [1, 2, "cancelled", 3]
-    copy = t.jobs.rerun(id).new_ids[0]
-    assert t.jobs.get(copy).headers is None
+    assert t.jobs.rerun(job="loop").count == 0
 
 
 @only_logic

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from rowlock import App
 from rowlock.errors import NotMigrated, SchemaTooNew
 from rowlock.store import migrations
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.migrations.migration import (
     AddColumn,

@@ -7,12 +7,15 @@ simulates holders that crash and return late.
 from __future__ import annotations
 
 import copy
+import itertools
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, Phase, settings
@@ -28,8 +31,10 @@ from hypothesis.stateful import (
 
 from rowlock import Backoff, JobGroup
 from rowlock.errors import InvalidState, KeyTaken
+from rowlock.features.expiry.sql import cancel_expired
+from rowlock.features.steps import compensating
 from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
+from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze, Waits
 from rowlock.model.settlement import (
     Blocked,
     Cancelled,
@@ -41,17 +46,22 @@ from rowlock.model.settlement import (
     TimedOut,
     decide,
 )
-from rowlock.store import operation, schema
+from rowlock.store import schema
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
 from rowlock.store.admin.replay import Purge, Replay
+from rowlock.store.admin.run_now import RunNow
 from rowlock.store.admin.runnable import Known, ReplayRunnable
-from rowlock.store.database import Database as Store
+from rowlock.store.admin.update import Update
+from rowlock.store.connections import operation
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.enqueue import enqueue
-from rowlock.store.jobs.renew import renew, renew_one, valid_leases
+from rowlock.store.jobs.renew import reclaim, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
+from rowlock.store.jobs.transitions import Transition
 from rowlock.store.types import JobVersion, LeaseRef, Source, VersionSet
 from support.databases import Database
 from support.jobtable import FINGERPRINT, NOON, JobTable
@@ -65,13 +75,49 @@ PROGRAM = {JobVersion(job, FINGERPRINT): Known((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)
 COLUMNS = (
     *("id", "job", "key", "priority", "run_at", "max_attempts", "state", "attempt", "handed_back", "lease_expires_at"),
-    *("token", "error_category", "finished_at", "suspicion"),
+    *("token", "error_category", "finished_at", "suspicion", "compensation", "hold", "expires_at"),
 )
 
 KINDS = (
     *("succeeded", "drop", "failed", "timed_out", "retry", "retry_at", "dead", "snooze", "interrupted", "handed_back"),
-    *("cancelled", "unknown_job", "schema_mismatch", "corrupt_payload"),
+    *("cancelled", "unknown_job", "schema_mismatch", "corrupt_payload", "children", "abandoned"),
 )
+ACTIVE, STOPPED = ("pending", "running"), ("dead", "blocked")
+OPERATIONS: dict[str, tuple[tuple[str, ...], Callable[[Store, int], Any]]] = {
+    "cancel": (ACTIVE, cancel_one),
+    "force_cancel": (ACTIVE, lambda db, id_: cancel_one(db, id_, force=True)),
+    "replay_runnable": (("blocked",), lambda db, id_: bulk.one(ReplayRunnable(db, PROGRAM), id_)),
+    "replay": (("dead", "cancelled"), lambda db, id_: bulk.one(Replay(db, PROGRAM), id_)),
+    "restart": (("dead", "cancelled"), lambda db, id_: bulk.one(Replay(db, PROGRAM, restart=True), id_)),
+    "force_restart": (STOPPED, lambda db, id_: bulk.one(Replay(db, PROGRAM, restart=True, force=True), id_)),
+    "purge": (STOPPED, lambda db, id_: bulk.one(Purge(db), id_)),
+    "force_purge": (STOPPED, lambda db, id_: bulk.one(Purge(db, force=True), id_)),
+    "run_now": (("pending",), lambda db, id_: bulk.one(RunNow(db), id_)),
+    "set_priority": (("pending",), lambda db, id_: bulk.one(Update(db, priority=7), id_)),
+}
+"""What operators do, by the name of the model's method, with the states in which it usually applies."""
+
+
+def applying(*chosen: Transition, **columns: object) -> Callable[..., object]:
+    return lambda conn, db, id_: [each.apply(conn, db, [id_], **columns) for each in chosen]
+
+
+CHANGES: dict[str, Callable[..., object]] = {
+    "add_compensation": applying(transitions.SAVE_COMPENSATIONS, compensation="outstanding"),
+    "drop_compensation": applying(transitions.SAVE_COMPENSATIONS, compensation=None),
+    "pass_point": applying(transitions.PASS_POINT),
+    "continue_as_new": applying(transitions.CONTINUE_AS_NEW),
+    "wake": applying(transitions.WAKE),
+    "finish_compensating": lambda conn, db, id_: compensating.advance(conn, db, id_, Replay(db, PROGRAM)),
+    "halt": lambda conn, db, id_: compensating.halt(conn, db, id_, "its refund is dead"),
+    "close_child": applying(transitions.CLOSE_CHILD, transitions.CLOSE_BLOCKED_CHILD),
+    "debounce": applying(transitions.DEBOUNCE, hold="debounce"),
+    "release": applying(transitions.RELEASE),
+    "park": applying(transitions.PARK, wait_key=""),
+    "inherit_error": applying(transitions.INHERIT_ERROR, error_category="retried"),
+    "end_lease": applying(transitions.END_LEASE, claimed_by="tester:1"),
+}
+"""What features do to a job, by the name of the model's method."""
 some = st.integers(0, 11)  # one of those that there are, the youngest first
 seldom = st.sampled_from([False, False, False, True])
 doors = st.sampled_from(["own", "joined", "rolled back"])
@@ -104,6 +150,8 @@ def end_of(kind: str, wait_ms: int, machine: Machine) -> End:
         "interrupted": Interrupted,
         "handed_back": lambda: Interrupted(started=True),
         "cancelled": Cancelled,
+        "children": lambda: Returned(Waits(None, "its children")),
+        "abandoned": lambda: TimedOut(abandoned=True),
     }
     return ends[kind]() if kind in ends else Blocked(ErrorCategory(kind))
 
@@ -147,6 +195,7 @@ class Machine(RuleBasedStateMachine):
         self.enqueue("b", items, most, "own")
         self._to(1_000 * MS)
         self.claim("ab", claimed)
+        self.become_saga(0, "add_compensation")
 
     # --- enqueueing -------------------------------------------------------------------------------------------------
 
@@ -231,6 +280,10 @@ class Machine(RuleBasedStateMachine):
             )
             for holder, (id_, token, kind, wait) in zip(holders, said, strict=True)
         ]
+        settlements = [
+            msgspec.structs.replace(each, abandoned=kind == "abandoned")
+            for each, (_, _, kind, _) in zip(settlements, said, strict=True)
+        ]
         if len(said) == 1 and said[0][0] not in self.model.locked:
             verdicts = [self.db.run(settle_one, settlements[0], repeated=repeated)]
         else:
@@ -251,38 +304,50 @@ class Machine(RuleBasedStateMachine):
     def carry_out(self) -> None:
         assert {record.id for record in self.db.run(apply_cancels).records} == self.model.carry_out()
 
-    @rule(number=some, door=doors)
-    def cancel(self, number: int, door: str) -> None:
-        db = self.db
-        self._operate("cancel", number, door, ("pending", "running"), lambda id_: cancel_one(db, id_), db)
+    @rule()
+    def expire(self) -> None:
+        assert {record.id for record in self.db.run(cancel_expired).cancelled} == self.model.expire()
+
+    @rule(number=some, wait_ms=waits)
+    def set_expiry(self, number: int, wait_ms: int) -> None:
+        id_ = self.pick(number, "pending")
+        if id_ is not None and id_ not in self.model.locked and self.model.records[id_].compensation is None:
+            self.jobs.change(id_, expires_at=self.clock.time + timedelta(milliseconds=wait_ms))
+            self.model.records[id_].expires = self.model.now + wait_ms * MS
+
+    @rule(number=some, name=st.sampled_from(["add_compensation", "pass_point"]))
+    def become_saga(self, number: int, name: str) -> None:
+        self.change(name, self.pick(number, "running"))
+
+    @rule(number=some, name=st.sampled_from(list(CHANGES)))
+    def feature_changes(self, number: int, name: str) -> None:
+        self.change(name, self.pick(number))
+
+    def change(self, name: str, id_: int | None) -> None:
+        if id_ is not None and id_ not in self.model.locked:
+            self.db.run(CHANGES[name], id_)
+            getattr(self.model, name)(self.model.records[id_])
 
     @rule(number=some, door=doors)
-    def replay_runnable(self, number: int, door: str) -> None:
-        db = self.db
-        self._operate(
-            "replay_runnable", number, door, ("blocked",), lambda id_: bulk.one(ReplayRunnable(db, PROGRAM), id_), db
-        )
+    def cancel(self, number: int, door: str) -> None:
+        self.operate("cancel", number, door)
 
     @rule(number=some, door=doors)
     def replay(self, number: int, door: str) -> None:
-        db = self.db
-        self._operate("replay", number, door, ("dead", "cancelled"), lambda id_: bulk.one(Replay(db, PROGRAM), id_), db)
+        self.operate("replay", number, door)
 
-    @rule(number=some, door=doors)
-    def purge(self, number: int, door: str) -> None:
-        db = self.db
-        self._operate("purge", number, door, ("dead", "blocked"), lambda id_: bulk.one(Purge(db), id_), db)
-
-    def _operate(
-        self, name: str, number: int, door: str, states: tuple[str, ...], make: Callable[[int], Any], db: Store
-    ) -> None:
+    @rule(name=st.sampled_from(list(OPERATIONS)), number=some, door=doors)
+    def operate(self, name: str, number: int, door: str) -> None:
         """By even numbers on a record that is as it must be, if there is one."""
-        id_ = self.pick(number // 2, *states) if number % 2 == 0 else None
-        if id_ is None and (id_ := self.pick(number // 2)) is None:
-            return
+        id_ = self.pick(number // 2, *OPERATIONS[name][0]) if number % 2 == 0 else None
+        if id_ is not None or (id_ := self.pick(number // 2)) is not None:
+            self.operate_on(name, id_, door)
+
+    def operate_on(self, name: str, id_: int, door: str = "own") -> None:
+        db = self.db
         with self.engine.connect() as caller:
             try:
-                answer = operation.run(db, make(id_), None if door == "own" else caller)
+                answer = operation.run(db, OPERATIONS[name][1](db, id_), None if door == "own" else caller)
                 said = "done" if isinstance(answer, bulk.BulkResult) else str(answer)
             except KeyTaken:
                 said = "taken"
@@ -290,7 +355,7 @@ class Machine(RuleBasedStateMachine):
                 said = "refused"
             caller.rollback() if door == "rolled back" else caller.commit()
         model = copy.deepcopy(self.model) if door == "rolled back" else self.model
-        assert said == getattr(model, name)(id_)
+        assert said == getattr(model, name)(id_), (name, model.records.get(id_))
 
     @rule(number=some, most=st.sampled_from([0, 1, 2, 101]), handed_back=st.sampled_from([0, 9]))
     def change_by_hand(self, number: int, most: int, handed_back: int) -> None:
@@ -338,23 +403,7 @@ class Machine(RuleBasedStateMachine):
             asked = set(connection.exec_driver_sql("SELECT id FROM rowlock_cancel").scalars())
         assert rows.keys() == self.model.records.keys()
         for id_, row in rows.items():
-            model = self.model.records[id_]
-            found = Record(
-                row.job,
-                row.key,
-                row.priority,
-                _since(row.run_at),
-                row.max_attempts,
-                row.state,
-                row.attempt,
-                row.handed_back,
-                _since(row.lease_expires_at),
-                row.token,
-                row.error_category,
-                _since(row.finished_at),
-                row.suspicion > 0,
-            )
-            assert found == model, f"job {id_}"
+            assert _record(row) == self.model.records[id_], f"job {id_}"
             self.model.active(row.job, row.key)
         assert asked == self.model.asked
 
@@ -381,11 +430,38 @@ class Machine(RuleBasedStateMachine):
             self.rescue()
             self.fail_exhausted()
             self.carry_out()
+            self.expire()
+            for id_, record in self.model.records.items():
+                if record.hold:
+                    self.change(
+                        {"debounce": "release", "children": "wake"}.get(record.hold, "finish_compensating"), id_
+                    )
             while self.model.claimable("ab"):
                 self.claim("ab", 4)
                 self.settle([(n, "succeeded", 1) for n in range(0, 8, 2)], crossed=False, repeated=False)
         assert not self.pick(0, "pending", "running")
         self.the_table_is_as_the_model_says()
+
+
+def _record(row: Any) -> Record:
+    return Record(
+        row.job,
+        row.key,
+        row.priority,
+        _since(row.run_at),
+        row.max_attempts,
+        row.state,
+        row.attempt,
+        row.handed_back,
+        _since(row.lease_expires_at),
+        row.token,
+        row.error_category,
+        _since(row.finished_at),
+        row.suspicion > 0,
+        row.compensation,
+        row.hold,
+        _since(row.expires_at),
+    )
 
 
 def _since(moment: Any) -> int | None:
@@ -422,3 +498,119 @@ def test_the_store_matches_the_model(jobs: JobTable, engine: sa.Engine) -> None:
 def test_the_store_matches_the_model_in_long_runs(jobs: JobTable, engine: sa.Engine) -> None:
     # contract: L1, L7, C2, C4, C5, E4, S3, O2, O3, O4
     walk(jobs, engine, examples=150, steps=60)
+
+
+# --- every event on every possible row ------------------------------------------------------------------------------
+
+RUNNABLE = (None, "outstanding", "past_point", "dropped")
+POSSIBLE = {
+    *itertools.product(("pending", "running", "dead", "blocked"), RUNNABLE, [None]),
+    *itertools.product(["pending"], RUNNABLE, ["children"]),
+    *itertools.product(["cancelled"], (None, "done", "dropped"), [None]),
+    *itertools.product(["dead"], ("running", "done"), [None]),
+    ("pending", "running", "compensation"),
+    ("pending", None, "debounce"),
+    ("succeeded", None, None),
+}
+"""The combinations of `state`, `compensation` and `hold`."""
+LATER = NOON + timedelta(seconds=1)
+
+
+def row_of(state: str, compensation: str | None, hold: str | None) -> dict[str, Any]:
+    return {
+        "state": state,
+        "compensation": compensation,
+        "hold": hold,
+        "wait_key": "held" if hold else "",
+        "run_at": None if hold in ("children", "compensation") else LATER,
+        "lease_expires_at": LATER if state == "running" else None,
+        "finished_at": None if state in ACTIVE else NOON,
+    }
+
+
+def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contract: L1
+    [id_], accepted = jobs.add(), set[Any]()
+    states, holds = (*ACTIVE, *STOPPED, "succeeded", "cancelled"), (None, "debounce", "children", "compensation", "x")
+    for each in itertools.product(states, (*RUNNABLE, "running", "done", "x"), holds):
+        with suppress(sa.exc.DBAPIError):
+            jobs.change(id_, **row_of(*each))
+            accepted.add(each)
+    assert accepted == POSSIBLE
+    for each, wrong in [
+        (("pending", "running", "compensation"), {"run_at": NOON}),
+        (("pending", None, "children"), {"wait_key": ""}),
+        (("pending", None, None), {"wait_key": "held"}),
+        (("pending", None, None), {"run_at": None}),
+        (("pending", "outstanding", None), {"expires_at": LATER}),
+        (("running", None, None), {"lease_expires_at": None}),
+        *(((state, None, None), {"finished_at": NOON if state in ACTIVE else None}) for state in states),
+    ]:
+        with pytest.raises(sa.exc.DBAPIError, match="rowlock_job_"):
+            jobs.change(id_, **row_of(*each) | wrong)
+
+
+def with_every_row(jobs: JobTable, engine: sa.Engine, most: int = 3) -> Machine:
+    """Return a machine that has each possible row twice: without and with a cancel request."""
+    machine, rows = Machine(jobs, jobs.db, engine), list[dict[str, Any]]()
+    shared = {"job": "a", "fingerprint": FINGERPRINT, "payload": "{}", "max_attempts": most, "timeout_ms": 1}
+    for n, (each, category) in enumerate(itertools.product(sorted(POSSIBLE, key=str), ("rejected", "cancelled"))):
+        state, compensation, _ = each
+        own = {
+            "key": str(n),
+            "token": str(n),
+            "attempt": int(state == "running"),
+            "claimed_by": "tester:1",
+            "created_at": NOON,
+        }
+        own["error_category"] = "unknown_job" if state == "blocked" else category
+        rows.append(shared | row_of(*each) | own | {"expires_at": None if compensation or n % 2 else LATER})
+    machine.model.asked = set(jobs.add_rows(rows)[1::2])
+    jobs.db.run(jobs.db.dialect.note_cancels, sorted(machine.model.asked), None)
+    machine.model.records = {row.id: _record(row) for row in jobs.rows()}
+    running = [(id_, each) for id_, each in machine.model.records.items() if each.state == "running"]
+    machine.holders = [Holder(id_, each.token, 1, most, 1_000) for id_, each in running]
+    return machine
+
+
+def reclaim_all(machine: Machine) -> None:
+    machine.rescue()
+    for id_ in machine.model.records:
+        record = Mock(id=id_, token="late", attempt=1, lease_ms=1_000)
+        assert machine.db.run(reclaim, record, "tester:1") == machine.model.reclaim(id_, "late", 1, 1_000)
+
+
+def test_every_transition_matches_the_model_on_every_row(
+    jobs: JobTable, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: L1, E4, S3, O2, O3, O4, U20, U21, U22
+    applied, apply = set[Transition](), Transition.apply
+
+    def noting(self: Transition, conn: Any, db: Any, ids: Any, /, **columns: Any) -> int:
+        applied.update([self] if ids else [])
+        return apply(self, conn, db, ids, **columns)
+
+    monkeypatch.setattr(Transition, "apply", noting)
+    for name in [*OPERATIONS, *CHANGES]:
+        machine = with_every_row(jobs, engine)
+        for id_ in list(machine.model.records):
+            (machine.change if name in CHANGES else machine.operate_on)(name, id_)
+        machine.the_table_is_as_the_model_says()
+    for kind, most in itertools.product(KINDS, (1, 3)):
+        machine = with_every_row(jobs, engine, most)
+        machine.settle([(2 * n, kind, 500) for n in range(len(machine.holders))], crossed=False, repeated=False)
+        machine.the_table_is_as_the_model_says()
+        machine.carry_out()
+        machine.the_table_is_as_the_model_says()
+    for event, most in [
+        *itertools.product([Machine.rescue, Machine.fail_exhausted, reclaim_all], (0, 1, 3)),
+        (Machine.expire, 3),
+        (Machine.carry_out, 3),
+        (lambda machine: machine.claim("a", 100), 3),
+        (lambda machine: machine.enqueue("a", [(str(n), 5, None) for n in range(2 * len(POSSIBLE))], 3, "joined"), 3),
+    ]:
+        machine = with_every_row(jobs, engine, most)
+        machine.time_passes(1_000)
+        event(machine)
+        machine.the_table_is_as_the_model_says()
+
+    unused = {name for name, each in vars(transitions).items() if isinstance(each, Transition) and each not in applied}
+    assert unused == {"REQUEST_CANCEL", "PURGE", "FORCE_PURGE", "RERUN"}  # these update no job

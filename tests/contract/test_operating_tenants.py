@@ -251,7 +251,7 @@ def test_pages_cover_all_schemas_or_say_that_they_dont(shop: Shop, ada: Visitor)
     assert ada.text("/failures").count("shop.charge") == 1
     shop.app.queues.pause("billing", database="hooli", by="ann")
     assert "ann default.hooli Pause" in ada.text("/audit")
-    for path in "/", "/jobs", "/failures", "/queues", "/limits", "/workers", "/audit":
+    for path in "/", "/jobs", "/failures", "/workflows", "/queues", "/limits", "/workers", "/audit":
         assert "only schema" not in ada.text(path)
         assert "only schema default.acme" in ada.text(f"/in/default.acme{path}")
     for path in "/charts", "/batches", "/schedules":
@@ -305,7 +305,16 @@ def test_a_user_sees_and_changes_only_their_schemas(shop: Shop, t: TestApp, sche
     for schema in "globex", "acme", "hooli":
         shop.app.queues.pause("billing", database=schema, by=schema)
     eve = Visitor(shop.app.dashboard(authorize=lambda _: Access("eve", act=True, payloads=True, schemas=schemas)))
-    pages = ["/", "/jobs", "/jobs?search=1", "/failures", "/queues", "/audit", "/change?action=purge&state=dead"]
+    pages = [
+        "/",
+        "/jobs",
+        "/jobs?search=1",
+        "/failures",
+        "/workflows",
+        "/queues",
+        "/audit",
+        "/change?action=purge&state=dead",
+    ]
     for path in (*pages, "/charts", "/batches", "/schedules", "/limits", "/workers"):
         assert not re.search(r"globex|order=4750|3 jobs|/in/default/", eve.get(path).text), path
         assert "Failures 2" in eve.text(path)

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from rowlock import AdvisoryLock, App, Lease, QueueTable, State
 from rowlock.errors import ArgumentError
 from rowlock.store.admin import pause
-from rowlock.store.operation import run
+from rowlock.store.connections.operation import run
 from rowlock.testing import TestApp
 from rowlock.types import Reason
 from support.databases import Database

@@ -55,6 +55,7 @@ def make(app_factory: Callable[..., App], database: Database) -> Callable[..., P
 
 
 @pytest.mark.rest
+@pytest.mark.alone
 async def test_an_idle_worker_sends_at_most_five_statements_a_second(
     make: Callable[..., Program], database: Database
 ) -> None:  # contract: K3
@@ -71,6 +72,7 @@ async def test_an_idle_worker_sends_at_most_five_statements_a_second(
 
 
 @POSTGRESQL
+@pytest.mark.alone
 async def test_twenty_jobs_a_second_take_at_most_seventy_statements(
     make: Callable[..., Program], database: Database
 ) -> None:  # contract: K3, K4

@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, RowLock
 from rowlock.errors import EnqueueBusy, SettingsError, StartRefused
+from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.process.serve import workers
 from support.databases import Database
@@ -127,28 +128,17 @@ async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable
     # contract: L4
     jobs = JobGroup()
 
-    enough = asyncio.Event()
+    @jobs.job(max_attempts=1, timeout=60)
+    async def long(ctx: Context) -> None:
+        attempt, before = current.get(), await app.jobs.aget(ctx.id)
+        for _ in range(5):
+            attempt.renewed_at = aged = attempt.renewed_at - attempt.lease_s / 2
+            await wait_until_async(lambda aged=aged: attempt.renewed_at > aged)
+        assert (await app.jobs.aget(ctx.id)).lease_expires_at > before.lease_expires_at
 
-    @jobs.job(max_attempts=1, timeout=30)
-    async def long() -> None:
-        await enough.wait()
-
-    app = pooled_app(jobs, lease_ms=3_000)
-    record = long.enqueue_many([None] * 10)[-1]
-    leases = set[Any]()
-
-    def renewed() -> bool:
-        with engine.connect() as conn:
-            leases.add(
-                conn.exec_driver_sql(
-                    "SELECT lease_expires_at FROM rowlock_job WHERE id = %s", (record.id,)
-                ).scalar_one()
-            )
-        return len(leases - {None}) > 5
-
+    app = pooled_app(jobs)
+    long.enqueue_many([None] * 10)
     async with app.worker():
-        await asyncio.to_thread(wait_until, renewed, 30, lambda: f"leases: {leases}")
-        enough.set()
         assert await all_ended(engine) == {"succeeded": 10}
         assert app.health()["counters"]["lost"] == 0
     await app.aclose()

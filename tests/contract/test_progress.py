@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import itertools
+import asyncio
 from collections.abc import Callable, Iterator
-from time import monotonic
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, JobGroup, JobRecord
+from rowlock import App, Context, JobGroup
 from rowlock.errors import ArgumentError
 from rowlock.features.progress.sql import of
 from rowlock.model.attachments import Attachment
@@ -18,6 +17,7 @@ from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached
 from rowlock.testing import TestApp, context
 from rowlock.types import Progress
+from rowlock.worker.process.serve import workers
 from support.databases import Database
 from support.jobtable import JobTable
 from support.live import Live
@@ -57,38 +57,42 @@ def test_only_the_last_attempt_counts(table: JobTable) -> None:
 
 @pytest.mark.rest
 async def test_progress_is_written_within_two_seconds_and_throttled(
-    app_factory: Callable[..., App], database: Database
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: P2
-    live = Live(app_factory, database, workers=2)
-    seen: list[tuple[float, Progress]] = []
+    live, now, contexts, done = Live(app_factory, database), 1_000.0, list[Context](), asyncio.Event()
+    monkeypatch.setattr("rowlock.worker.job_hooks.monotonic", lambda: now)
 
-    @live.jobs.job(max_attempts=1, timeout=30)
+    @live.jobs.job(max_attempts=1, timeout=60)
     async def crawl(ctx: Context) -> None:
-        pages, until = itertools.count(1), monotonic() + 3.5
+        contexts.append(ctx)
+        await done.wait()
+        ctx.progress(9, 9, "the end")
 
-        def read_page() -> bool:
-            page = next(pages)
-            ctx.progress(page, 10**6, f"page {page}")
-            return monotonic() > until
+    async def note_after_a_round() -> str | None:
+        for _ in range(2):  # the first may have begun earlier
+            await wait_until_async(lambda before=renewer.health.beat.at: renewer.health.beat.at != before)
+        return (await live.app.jobs.aget(job.id)).progress.note
 
-        await wait_until_async(read_page, 10)
-        ctx.progress(10**6, 10**6)
-
+    job = crawl.enqueue()
     async with live.worker():
-        record, began = crawl.enqueue().id, monotonic()
-
-        def look(found: JobRecord) -> bool:
-            if found.state == "running" and found.progress not in [None, *(each for _, each in seen)]:
-                assert found.progress is not None
-                seen.append((monotonic() - began, found.progress))
-            return found.state == "succeeded"
-
-        await live.until(record, look)
-        await live.until(record, lambda found: found.progress is not None and found.progress.done == 10**6, 3)
-    assert seen[0][0] < 2.5
-    assert 2 <= len(seen) <= 4, seen
-    assert all(each.note == f"page {each.done}" for _, each in seen)
+        [ctx] = await wait_until_async(lambda: contexts)
+        services = workers(live.app)[0].database_workers[0].renewal_services
+        [renewer] = [each for each in services if each.health.beat.name == "renewer"]
+        assert renewer.pace_s <= 1  # the throttle takes the other second
+        renewer.pace_s = 0.01
+        ctx.progress(1, 9, "page 1")
+        assert await note_after_a_round() == "page 1"
+        now += 0.9
+        for page in (2, 3):
+            ctx.progress(page, 9, f"page {page}")
+            assert await note_after_a_round() == "page 1"
+        now += 0.1
+        assert await note_after_a_round() == "page 3"
+        done.set()
+        await live.ended(job)
+        now += 1
+        assert await note_after_a_round() == "the end"
 
 
 @pytest.mark.parametrize("transactional", [False, True], ids=["plain", "transactional"])

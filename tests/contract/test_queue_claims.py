@@ -14,7 +14,7 @@ from rowlock import App, Dead, Retry
 from rowlock.features.queue_tables.sql import candidates, due_index
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Raised, Returned
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import Clock, SettleResult
 from support.databases import Database
 from support.jobtable import MovedClock, statements
@@ -179,7 +179,7 @@ def test_only_the_head_of_a_fifo_group_runs(live: Live, form: str) -> None:
         assert other.end(mine) == [SettleResult.SETTLED]
         assert set(hand.end([head, *rest])) == {SettleResult.SETTLED}
         assert sorted(bodies(mine := other.take(9))) == ["a0", "c3"]
-        assert set(other.end(mine, Raised(ValueError()))) == {SettleResult.SETTLED}
+        assert set(other.end(mine, Returned(Retry(AN_HOUR)))) == {SettleResult.SETTLED}
         assert other.take(9) == []  # they wait for their next try, and their groups with them
     assert sorted(mail.bodies()) == ["a0", "a2", "b1", "b2", "c2", "c3"]
 

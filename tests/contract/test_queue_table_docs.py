@@ -1,4 +1,4 @@
-"""The tables that docs/queue-tables.md recommends: made from the page, and worked on in every form (Q1, Q2)."""
+"""The tables that queue-tables.md recommends: made from the page, and worked on in every form (Q1, Q2)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.live import Live
 from support.queue_tables import FORMS, Hand, Queue, claim_of, skip_missing
 from support.waiting import wait_until_async
 
-PAGE = Path(__file__).parents[2] / "docs" / "queue-tables.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides/other-systems/queue-tables.md"
 HEADINGS = {"postgresql": "PostgreSQL", "mariadb": "MariaDB, MySQL", "mysql": "MariaDB, MySQL", "sqlite": "SQLite"}
 
 

@@ -393,6 +393,7 @@ async def test_startup_is_retried_after_its_session_is_killed(
     assert "until the database is available" in caplog.text
 
 
+@pytest.mark.usefixtures("unhurried_cleanup")
 async def test_the_row_of_an_interrupted_handler_is_requeued_immediately(
     app_factory: Callable[..., App], database: Database, form: str
 ) -> None:

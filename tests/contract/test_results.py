@@ -393,7 +393,7 @@ async def test_a_thousand_waiters_share_their_polls_and_one_connection(app: App,
             conn.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.created_at))
         assert await asyncio.gather(*waiting) == [None] * 999
     assert len(sent) < 500
-    assert own.pool.checkedin() + own.pool.checkedout() == 1
+    assert len(own.pool.opened_at) == 1
 
 
 async def test_a_wait_outlasts_an_outage_until_its_timeout(app: App, ping: Any) -> None:

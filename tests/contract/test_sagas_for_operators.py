@@ -21,6 +21,8 @@ OFFERED = {
     "asleep": {"run_now", "cancel", "update", "signal"},
     "halted": {"replay", "compensate", "signal"},
     "blocked": {"replay", "compensate", "signal"},
+    "shipping": {"run_now", "update", "signal"},
+    "unshipped": {"replay", "signal"},
     "compensating": set[str](),
     "late refund": {"run_now", "update"},
     "stuck": {"replay"},
@@ -46,9 +48,11 @@ def ids(shop: Shop, caplog: pytest.LogCaptureFixture) -> dict[str, int]:
     def order(ctx: Context, how: str) -> None:
         ctx.add_compensation("refund", undo.using(delay="1d" if how == "compensating" else 0).prepare(how))
         ctx.step("charge", str)
-        if how in {"halted", "blocked"}:
+        if how in {"shipping", "unshipped"}:
+            ctx.point_of_no_return()
+        if how in {"halted", "blocked", "unshipped"}:
             raise OSError
-        if how in {"asleep", "cancelled"}:
+        if how in {"asleep", "cancelled", "shipping"}:
             ctx.sleep("rest", "1d")
         raise Dead("sold out")
 
@@ -80,7 +84,7 @@ def cli(
 
 
 def offered(ada: Visitor, path: str) -> set[str]:
-    found = re.findall(r'action(?:=|" value=")(\w+)|/(update)"|<form id="(signal)', ada.get(path).text)
+    found = re.findall(r'action(?:=|" value=")(\w+)|/(update)"|name="(signal)"', ada.get(path).text)
     return set(map("".join, found))
 
 
@@ -128,11 +132,11 @@ def test_a_preview_counts_only_what_will_change(
 ) -> None:  # contract: U18
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN", max_dry_run)
     for action, state, heading in [
-        ("replay", "dead", "Replay 4 jobs?"),
+        ("replay", "dead", "Replay 5 jobs?"),
         ("replay", "cancelled", "Nothing to change"),
         ("purge", "dead", "Purge 2 jobs?"),
         ("cancel", "pending", "Cancel 1 job?"),
-        ("run_now", "waiting", "Run 1 job now?"),
+        ("run_now", "waiting", "Run 2 jobs now?"),
         ("compensate", "blocked", "Compensate 1 job?"),
         ("compensate", "dead", "Compensate 1 job?"),
     ]:
@@ -145,19 +149,15 @@ def test_a_preview_counts_only_what_will_change(
     job = shop.t.jobs.get(ids["halted"])
     assert (job.state, job.compensation) == ("cancelled", "done")
 
-    shop.t.app.declared_jobs["order"].using(key="blocked").enqueue("asleep")
-    monkeypatch.undo()
-    assert "Left out: 1 job whose key" in ada.text("/change?action=compensate&state=blocked")
-
 
 @pytest.mark.usefixtures("ids")
 def test_a_bulk_command_says_how_many_jobs_it_skips(cli: Any) -> None:  # contract: U18
     for command, skipped in [
         ("cancel --state pending --dry-run", ["2"]),
-        ("replay --restart --state dead --dry-run", ["2"]),
+        ("replay --restart --state dead --dry-run", ["3"]),
         ("replay --state dead --dry-run", []),
         ("purge --state dead --key undone --dry-run", []),
-        ("purge --state dead --yes", ["3"]),
+        ("purge --state dead --yes", ["4"]),
         ("purge --state dead --yes --force", []),
     ]:
         assert re.findall(r"Skipping (\d+)", cli("jobs", *command.split()).err) == skipped, command
@@ -202,3 +202,38 @@ def test_steps_with_one_name_dont_hide_each_other(shop: Shop, ada: Visitor) -> N
     }
     assert "refund dropped" in ada.text(f"/jobs/{id}")
     assert ada.get(f"/jobs/{id}").text.count("<rect x=") == 1
+
+
+@only_logic
+def test_a_bulk_cancel_counts_the_sagas_past_their_point(
+    ids: dict[str, int], ada: Visitor, cli: Any
+) -> None:  # contract: O4
+    for query in ("action=cancel&state=pending", "action=compensate&state=dead"):
+        assert "Left out: 1 job past the point" in ada.text(f"/change?{query}")
+    assert "Skipped 1 saga past the point" in cli("jobs", "cancel", "--key", "shipping").out
+    assert '"refused": 1' in cli("jobs", "cancel", "--state", "dead", "--yes", "--json").out
+    assert "point of no return" in cli("jobs", "explain", str(ids["unshipped"])).out
+
+
+@pytest.mark.usefixtures("ids")
+def test_the_menu_counts_no_compensated_saga(shop: Shop, ada: Visitor) -> None:  # contract: U18
+    assert sum(each.count for each in shop.t.jobs.counts() if each.state in {"dead", "blocked"}) == 7
+    for path in ("/", "/failures", "/queues", "/jobs", "/workflows"):
+        assert "Failures 6" in ada.text(path), path
+    assert "1 compensated" in ada.text("/failures")
+
+
+@only_logic
+def test_a_wait_that_is_over_invites_nothing(shop: Shop, ada: Visitor) -> None:  # contract: U18
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", shop.day.prepare(1))
+        ctx.wait_signal("deposit", paid, timeout="1d")
+        ctx.wait_signal("rest", paid, timeout=1)
+
+    shop.run(id := order.enqueue().id)
+    assert "Send paid" in ada.text(f"/jobs/{id}").partition("in advance")[0]
+    order.signal(paid, True, id=id)  # a second click would answer the next wait
+    assert "Send paid" not in ada.text(f"/jobs/{id}").partition("in advance")[0]
+    assert shop.run(id, 3) == "dead"
+    assert "rest timed out" in ada.text(f"/jobs/{id}")

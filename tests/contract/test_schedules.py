@@ -18,12 +18,13 @@ from rowlock import App, Context, Cron, Dead, JobGroup
 from rowlock.errors import ArgumentError, InvalidState, NotFound, StartRefused
 from rowlock.features.schedules import sql as cursors
 from rowlock.store import schema
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.testing import TestApp, fault
 from rowlock.testing.routing import OpenCase, other_parts
 from rowlock.types import ScheduleState
 from rowlock.worker.process import startup
 from support import schedulers
+from support.jobtable import with_end
 from support.races import Blocker
 from support.waiting import wait_until_async
 
@@ -398,7 +399,9 @@ def test_skip_looks_at_the_state_of_the_previous_occurrence(office: Office, stat
             connection.execute(schema.job.delete().where(where))
         else:
             lease = office.case.now + timedelta(hours=1)
-            connection.execute(schema.job.update().where(where).values(state=state, lease_expires_at=lease))
+            connection.execute(
+                schema.job.update().where(where).values(with_end({"state": state, "lease_expires_at": lease}))
+            )
     office.case.advance(minutes=1)
     second = office.make(tick)
     assert second is not None

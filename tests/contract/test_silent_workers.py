@@ -42,7 +42,7 @@ def short_limits(margin_s: int = 1) -> Iterator[None]:
         for module in ("postgresql.connector", "mysql.connector"):
             patch.setattr(f"rowlock.store.dialects.{module}.SILENCE_S", 2)
         patch.setattr("rowlock.store.dialects.mysql.enqueue.KEY_LOCK_S", 2)
-        for module in ("store.sessions.handler_transaction", "features.queue_tables.lock_sessions.connections"):
+        for module in ("store.connections.handler_transaction", "features.queue_tables.lock_sessions.connections"):
             patch.setattr(f"rowlock.{module}.MARGIN_S", margin_s)
         patch.setattr("rowlock.worker.worker.FLUSH_S", 0.1)
         yield

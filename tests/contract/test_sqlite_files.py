@@ -12,7 +12,7 @@ import pytest
 from rowlock import App, JobGroup
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
 from rowlock.store import migrations
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 
 SQLITE = pytest.mark.databases("sqlite", reason="a file and its modes are SQLite's")
 

@@ -23,8 +23,10 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Every, JobGroup
 from rowlock.errors import DatabaseUnavailable
-from rowlock.store import engines, interrupts
-from rowlock.store.engines import is_cut
+from rowlock.store.connections import engines
+from rowlock.store.connections.driver import interrupts
+from rowlock.store.connections.engines import is_cut
+from rowlock.store.connections.pool import PoolRules
 from rowlock.worker import settler
 from rowlock.worker.claim.producer import JobClaimer
 from rowlock.worker.maintenance import listener
@@ -46,7 +48,7 @@ LARGE = 3_000_000
 """A few values of this size fill the buffers of both sockets."""
 SIZES = pytest.mark.parametrize("size", [100, LARGE], ids=["small", "large"])
 TIMEOUT_S = 0.5
-"""The query timeout during a stall. Set it only then: a slow claim that times out keeps its jobs for a whole lease."""
+"""The query timeout during a stall."""
 RESEND_S = 0.5
 SETTINGS = {"job": {"payload_max": 2 * LARGE}}
 ASYNC = [("postgresql", "asyncpg"), ("postgresql", "psycopg_async"), ("mariadb", "asyncmy"), ("mysql", "asyncmy")]
@@ -292,7 +294,7 @@ async def test_a_transaction_that_cannot_begin_frees_its_slot(  # contract: K2
         [worker] = serve.workers(live.app)[0].database_workers
         worker._handling.health.timeout_s = TIMEOUT_S
         target = sa.create_engine(sync_url(proxy.url))  # only the handlers connect through the proxy
-        worker._handling.handlers._engine = engines.sync_engine(live.store, target, 1, for_handlers=True)
+        worker._handling.handlers._engine = engines.sync_engine(live.store, target, PoolRules(inf, for_handlers=True))
         proxy.after(at)
         assert (await live.ended(work.enqueue())).state == "succeeded"
         assert not proxy.disarm()

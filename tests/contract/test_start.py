@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
@@ -10,12 +11,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import sqlalchemy as sa
 
 from rowlock import App, JobGroup, Lease, QueueTable
-from rowlock.errors import SettingsError, StartRefused
+from rowlock.errors import DatabaseUnavailable, SettingsError, StartRefused
 from rowlock.store import migrations
 from rowlock.testing import TestApp
 from rowlock.worker.process import startup
@@ -138,6 +140,24 @@ async def test_a_busy_process_does_not_blame_the_database(app: App, ping: Any, m
 
 
 @pytest.mark.skipif(os.name != "posix", reason="needs POSIX links and permissions")
+@pytest.mark.parametrize("wait", [False, True])
+async def test_a_start_fails_or_tries_again_within_five_seconds(monkeypatch: pytest.MonkeyPatch, wait: bool) -> None:
+    # contract: M5
+    app, waited, pauses = App("postgresql://silent/shop"), list[float](), list[float]()
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 10:
+            raise InterruptedError
+
+    tick = AsyncMock(side_effect=lambda _tasks, timeout: waited.append(timeout))
+    monkeypatch.setattr(startup, "asyncio", Mock(wraps=asyncio, wait=tick, sleep=AsyncMock(side_effect=pause)))
+    monkeypatch.setattr(startup, "bounded", lambda _db, query, _seconds: query.close() or asyncio.Future())
+    with pytest.raises(InterruptedError if wait else DatabaseUnavailable):
+        await startup.prepare(app, Mock(), wait=wait)
+    assert 0 < (max(pauses) if wait else sum(waited)) <= 5
+
+
 def test_a_settings_file_that_links_to_nothing_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: M1
     monkeypatch.chdir(tmp_path)

@@ -320,7 +320,10 @@ def test_rows_of_queue_tables_do_not_wait_silently(app_factory: Any, database: D
 def test_a_blocked_job_offers_a_replay_first_only_if_it_can_run(app: App, table: JobTable) -> None:  # contract: D1
     known = charge.enqueue().id
     [unknown] = table.add(1, **CHARGE)
-    execute(app, schema.job.update().values(state="blocked", error_category="schema_mismatch"))
+    execute(
+        app,
+        schema.job.update().values(state="blocked", finished_at=schema.job.c.run_at, error_category="schema_mismatch"),
+    )
     ada = Visitor(app.dashboard(authorize=by_name))
     assert "Replay runnable Replay Purge…" in ada.text(f"/jobs/{known}")
     assert "Purge… Replay anyway" in ada.text(f"/jobs/{unknown}")

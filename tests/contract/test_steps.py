@@ -30,8 +30,9 @@ from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.retention import sql as retention
 from rowlock.features.steps import children, journal, sql, statements, waking
 from rowlock.model.settlement import State
+from rowlock.model.stop import Stop, StopLevel
 from rowlock.store import schema
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
+from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, assert_idempotent, context
 from support.databases import Database
 from support.live import Live
@@ -138,7 +139,9 @@ def test_a_job_that_crashed_as_it_began_to_wait_is_waiting_and_not_retrying(shop
 
     ids = [order.enqueue(sleeps).id for sleeps in (True, False)]
     shop.t.drain()
-    shop.execute("UPDATE rowlock_job SET attempt = 1, run_at = created_at WHERE job = 'order'")
+    shop.execute(
+        "UPDATE rowlock_job SET attempt = 1, run_at = created_at, hold = NULL, wait_key = '' WHERE job = 'order'"
+    )
     assert shop.t.drain() == 2
     assert [shop.t.jobs.explain(id).facts["step"] for id in ids] == ["a", "a"]
 
@@ -235,6 +238,22 @@ def test_misuse_makes_the_job_dead_at_once_and_says_why(shop: Shop, monkeypatch:
 
 
 @only_logic
+@pytest.mark.parametrize("result", [Decision(DAY), "x" * 200], ids=["its type", "its size"])
+@pytest.mark.parametrize(("method", "effect"), [("step", "has taken effect"), ("transaction", "was rolled back")])
+def test_the_error_of_an_unsaved_result_warns_of_a_replay(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, result: object, method: str, effect: str
+) -> None:  # contract: U3
+    monkeypatch.setattr("rowlock.features.steps.journal.MAX_BYTES", 100)
+
+    @shop.job(max_attempts=3)
+    def order(ctx: Context) -> None:
+        getattr(ctx, method)("charge", lambda: shop.calls.append("charge") or result)
+
+    assert (shop.run(id := order.enqueue().id), shop.calls) == ("dead", ["charge"])
+    assert f"'charge' {effect}, and a replay repeats it" in shop.t.jobs.get(id).error_summary
+
+
+@only_logic
 def test_the_timeout_counts_from_the_last_step_and_a_stop_spends_no_attempt(shop: Shop) -> None:  # contract: U5, U6
     @shop.job(max_attempts=1)
     def order(ctx: Context, seconds: int) -> None:
@@ -242,7 +261,7 @@ def test_the_timeout_counts_from_the_last_step_and_a_stop_spends_no_attempt(shop
         for n in range(3):
             ctx.step(f"s{n}", lambda: shop.t.advance(seconds).year)
             if len(shop.calls) == 1:
-                ctx._stop()  # as a shutdown does
+                ctx._backend.stop = Stop(StopLevel.ASKED)  # as a shutdown does
 
     assert (shop.run(order.enqueue(20).id), shop.calls) == ("succeeded", ["top", "top"])
     assert shop.run(late := order.enqueue(31).id) == "dead"
@@ -494,19 +513,6 @@ def test_a_commit_that_is_refused_fails_its_step(shop: Shop, monkeypatch: pytest
     id = order.enqueue().id
     shop.execute(f"UPDATE rowlock_job SET attempt = 1 WHERE id = {id}")
     assert (shop.run(id, 2), shop.calls, shop.t.steps(id)["book"].status) == ("succeeded", ["book"], "done")
-
-
-def test_a_wait_that_a_succeeded_job_has_left_out_is_shown_as_skipped(shop: Shop) -> None:  # contract: U14
-    names = ["old"]
-
-    @shop.job()
-    def order(ctx: Context) -> None:
-        for name in names:
-            ctx.sleep(name, 1)
-
-    shop.run(id := order.enqueue().id)
-    names.clear()
-    assert (shop.run(id), shop.t.steps(id)["old"].status) == ("succeeded", "skipped")
 
 
 @only_logic

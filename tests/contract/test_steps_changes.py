@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from rowlock import Context, Dead, Signal
+from rowlock import Ack, App, Context, Dead, Drop, JobGroup, Retry, Signal
 from support.shop import Shop, only_logic, open_shop
+from support.waiting import wait_until_async
 
 approval = Signal[bool]("approval")
 shop = pytest.fixture(open_shop)
@@ -80,6 +81,92 @@ def test_a_cancel_after_a_deploy_still_compensates(shop: Shop, new: str) -> None
     assert end(shop, id, 2) == STEP_ERROR
     shop.t.jobs.cancel(id)
     assert (shop.run(id), shop.calls) == ("cancelled", ["charge", 1])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_rename_is_caught_without_a_wait(shop: Shop, is_async: bool) -> None:  # contract: U12
+    code = ["charge", "charge"]
+    shop.run(id := declare(shop, code, is_async=is_async).enqueue().id)
+    code[:] = ["pay"]
+    shop.t.jobs.replay(id)
+    assert (end(shop, id), shop.calls) == (STEP_ERROR, ["charge"])
+
+
+@pytest.mark.parametrize("task", ["own", "other"])
+@pytest.mark.parametrize("how", ["return", "result", "Drop", "Ack", "continue"])
+def test_a_handler_cannot_end_before_its_compensation(shop: Shop, how: str, task: str) -> None:  # contract: U12
+    @shop.job(keep_result="1h")
+    async def order(ctx: Context) -> Any:
+        if not shop.calls:
+            adding = ctx.aadd_compensation("refund", shop.day.prepare(1))
+            await (adding if task == "own" else asyncio.gather(adding))
+            await ctx.astep("charge", shop.fail, "charge")
+        if how == "Ack":
+            raise Ack
+        if how == "continue" and ctx.run_number == 1:
+            ctx.continue_as_new()
+        return {"result": 7, "Drop": Drop()}.get(how)
+
+    assert end(shop, order.enqueue().id, 2) == STEP_ERROR
+
+
+def test_a_patch_can_go_although_it_is_the_newest_step(shop: Shop) -> None:  # contract: U12
+    @shop.job()
+    def order(ctx: Context) -> None:
+        if not shop.calls and ctx.patched("change"):
+            shop.fail("once")
+
+    assert shop.run(order.enqueue().id, 2) == "succeeded"
+
+
+@pytest.mark.parametrize("error", [ConnectionError, TimeoutError, Retry])
+@pytest.mark.parametrize("failing", [0, 1], ids=["before the wait", "on the way back"])
+def test_an_error_that_leads_to_a_step_counts(shop: Shop, failing: int, error: type[Exception]) -> None:
+    # contract: U12
+    attempts = iter(range(9))
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        try:
+            ctx.step("reserve", shop.note, "reserve")
+            if next(attempts) == failing:
+                raise error
+            ctx.sleep("wait", 1)
+            ctx.step("use", shop.note, "use")
+        finally:
+            ctx.step("release", shop.note, "release")
+
+    assert (shop.run(order.enqueue().id, 3), shop.calls) == ("succeeded", ["reserve", "use", "release"])
+
+
+def test_an_error_counts_even_if_its_step_is_in_another_task(shop: Shop) -> None:  # contract: U12
+    @shop.job(max_attempts=1)
+    async def order(ctx: Context) -> None:
+        try:
+            raise ConnectionError
+        finally:
+            await asyncio.shield(ctx.astep("release", shop.note, "release"))
+
+    assert (end(shop, order.enqueue().id), shop.calls) == (("dead", "ConnectionError"), [])
+
+
+def test_a_worker_can_run_in_an_except_block(shop: Shop, app_factory: Callable[..., App]) -> None:  # contract: U12
+    jobs = JobGroup()
+
+    @jobs.job(name="order", max_attempts=1, timeout=60)
+    async def order(ctx: Context) -> None:
+        await ctx.astep("charge", shop.note, "charge")
+
+    async def work() -> None:
+        async with app.worker():
+            await wait_until_async(lambda: app.jobs.get(id).finished_at)
+
+    app, id = app_factory(jobs), order.enqueue().id
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        asyncio.run(work())
+    assert shop.calls == ["charge"]
 
 
 def test_other_tasks_are_not_checked(shop: Shop) -> None:  # contract: U12
@@ -170,13 +257,17 @@ async def _return(ctx: Context, _: object) -> None:
     ctx.await_signal("approval", approval, timeout="3d")
 
 
+async def _call(_: Context, pay: Callable[[], Awaitable[Any]]) -> None:
+    pay()
+
+
 async def _continuation(ctx: Context, _: object) -> None:
     ctx.asleep("month", "30d")
     ctx.continue_as_new()
 
 
 @pytest.mark.parametrize(
-    "code", [_gate, _tested_step, _compared_step, _dead, _sleep, _child, _compensation, _return, _continuation]
+    "code", [_gate, _tested_step, _compared_step, _dead, _sleep, _child, _compensation, _return, _call, _continuation]
 )
 def test_a_forgotten_await_is_a_step_error(shop: Shop, code: Any) -> None:  # contract: U24
     @shop.job()
@@ -217,6 +308,6 @@ def test_a_new_run_gets_the_declared_attempts_and_timeout(shop: Shop) -> None:  
         ctx.continue_as_new()
 
     id = endless.enqueue().id
-    shop.execute("UPDATE rowlock_job SET max_attempts = 1, timeout_ms = 1000")
+    shop.execute("UPDATE rowlock_job SET max_attempts = 1, timeout_ms = 40000")
     shop.run(id, 2)
     assert (shop.t.jobs.get(id).max_attempts, shop.t.jobs.get(id).timeout_ms) == (7, 50_000)

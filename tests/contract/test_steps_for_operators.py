@@ -298,7 +298,7 @@ def test_the_page_of_a_waiting_job_has_bars_and_explains_its_forms(
         bars = [tuple(map(float, each)) for each in re.findall(r'<rect x="([0-9.]+)%" width="([0-9.]+)%"', page)]
         assert bars == [(0, 25), (25, 0.8), (25, 75)]
         assert 'Type: {"ok": bool, "reason": "too dear" | None}' in ada.text(path)
-        assert all(f'data-type="{each}"' in page for each in ('{"type": str, …}', "null"))
+        assert all(each in page for each in ('data-type="{"type": str, …}"', ">Send ping</button>"))
 
         refused = ada.post(path, signal="hook", value='{"type": 7}', once="form 1")
         page = html.unescape(refused.text)

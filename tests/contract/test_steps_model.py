@@ -13,6 +13,7 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
 from support.live import hang_until_timeout
 from support.shop import Shop, only_logic, open_shop
+from support.waiting import wait_until_async
 
 shop = pytest.fixture(open_shop)
 go = Signal[int]("go")
@@ -45,14 +47,13 @@ def with_try(nodes: st.SearchStrategy[Node]) -> st.SearchStrategy[Node]:
 
 
 branches = sequences(with_try(calls | cancellations | markers), 2)
+parts = st.one_of(calls, cancellations, waits, waits, markers, st.tuples(st.just("gather"), branches, branches))
+blips = st.just(("blip",))
+backgrounds = st.tuples(st.just("background"), sequences(calls | markers | blips, 3))
+cleanups = st.tuples(st.just("finally"), sequences(parts | blips, 3))
 programs = st.tuples(
     st.just("all"),
-    sequences(
-        with_try(
-            st.one_of(calls, cancellations, waits, waits, markers, st.tuples(st.just("gather"), branches, branches))
-        ),
-        3,
-    ),
+    sequences(with_try(parts | backgrounds | cleanups), 3),
     aborts | calls,
 )
 
@@ -76,6 +77,8 @@ class Run:
     """The steps after which their branch has called another function."""
     repeated: list[str] = field(default_factory=list)
     undone: list[str] = field(default_factory=list)
+    blips: set[str] = field(default_factory=set)
+    """The places outside of steps that have raised their one error."""
 
     @property
     def effects(self) -> set[Any]:
@@ -103,7 +106,7 @@ class Interpreter:
         if kind == "add and drop":
             await self.ctx.adrop_compensation(name)
 
-    async def function(self, name: str, behaviour: str, before: tuple[Any, ...]) -> str:
+    async def function(self, name: str, behaviour: str, before: tuple[Any, ...], caller: Any) -> str:
         run = self.run
         is_first = all(name != other for other, _ in run.called)
         run.called.append((name, before))
@@ -114,8 +117,10 @@ class Interpreter:
             self.shop.t.advance(0.001)
         if behaviour in {"deadline", "cancel"}:
             await hang_until_timeout()
-        if behaviour == "hang":
-            await asyncio.Event().wait()
+        if behaviour == "hang":  # a crash ends it, or the ending attempt would wait for it until the job's timeout
+            await wait_until_async(lambda: run.crashed == self.ctx.attempt_id)
+        if behaviour == "outlast":  # a saga lets this finish after its group has failed
+            await wait_until_async(caller.cancelling)
         if behaviour == "dead":
             raise Dead("no")
         if behaviour == "retry" or (behaviour == "flaky" and is_first and self.ctx.attempt == 1):
@@ -130,8 +135,9 @@ class Interpreter:
             raise
 
     async def call(self, method: str, name: str, behaviour: str, seen: list[Any]) -> None:
-        name += " hang" * (behaviour == "hang")
-        await self.observe(name, getattr(self.ctx, method)(name, self.function, name, behaviour, tuple(seen)), seen)
+        name += " hang" * (behaviour in {"hang", "outlast"})
+        step = getattr(self.ctx, method)(name, self.function, name, behaviour, tuple(seen), asyncio.current_task())
+        await self.observe(name, step, seen)
 
     async def gather(self, branches: list[Any], name: str, seen: list[Any]) -> None:
         each = [list(seen) for _ in branches]
@@ -142,7 +148,7 @@ class Interpreter:
             raise min(errors, key=lambda error: isinstance(error, StepFailed))
 
     async def cancellation(self, kind: str, name: str, seen: list[Any]) -> None:
-        hanging = self.call("astep", name, "hang", list(seen))
+        hanging = self.call("astep", name, "outlast" if kind == "group" else "hang", list(seen))
         if kind == "timeout":
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(hanging, 0.005)
@@ -159,6 +165,16 @@ class Interpreter:
                     group.create_task(self.call("astep", name, "dead", seen))
         seen.append((f"{name} hang", "cancelled"))
 
+    async def background(self, body: Node, name: str, seen: list[Any]) -> None:
+        """Take a step in another task. It is the newest when it is saved, but later attempts come to it last."""
+        step = partial(self.call, "astep", f"{name}/background", "ok", list(seen))
+        if is_first := not any(each == f"{name}/background" for each, _ in self.run.called):
+            await asyncio.create_task(step())
+        with suppress(StepFailed):
+            await self.node(body, name, seen)
+        if not is_first:
+            await asyncio.create_task(step())
+
     def wait(self, kind: str, name: str) -> Any:
         if kind.endswith("signal"):
             return self.ctx.await_signal(name, go if kind == "signal" else Signal("no"), timeout=1)
@@ -166,7 +182,7 @@ class Interpreter:
             return self.ctx.achild(name, self.shop.day.prepare(1 if kind == "child" else 2))
         return self.ctx.asleep(name, 1)
 
-    async def node(self, node: Node, name: str, seen: list[Any]) -> None:
+    async def node(self, node: Node, name: str, seen: list[Any]) -> None:  # noqa: C901 - one case for each kind
         match node:
             case ("all", *parts):
                 for n, part in enumerate(parts):
@@ -176,6 +192,17 @@ class Interpreter:
                     await self.node(body, f"{name}/try", seen)
                 except StepFailed:
                     await self.node(otherwise, f"{name}/except", seen)
+            case ("finally", body):
+                try:
+                    await self.node(body, f"{name}/try", seen)
+                finally:
+                    await self.call("astep", f"{name}/finally", "ok", seen)
+            case ("background", body):
+                await self.background(body, name, seen)
+            case ("blip",):
+                if name not in self.run.blips and self.ctx.attempt == 1:
+                    self.run.blips.add(name)
+                    raise ConnectionError
             case ("gather", *parts):
                 await self.gather(parts, name, seen)
             case ("abort", how, others):
@@ -225,13 +252,16 @@ class Workflows:
                 self.job.signal(go, number, id=id)
         for _ in range(30):
             t.drain()
+            for job in t.jobs.list(job="workflow", state="dead").items:
+                if "interrupted" in t.jobs.explain(job.id).facts:
+                    t.jobs.replay(job.id)
             if not (left := t.jobs.list(job="workflow", state="pending").items):
                 return [t.jobs.get(id).state for id in ids]
             for job in left:
                 if (
                     runs[job.id].cancels
                     and runs[job.id].crashed
-                    and timedelta(minutes=50) < job.run_at - t.now < timedelta(days=1)
+                    and timedelta(minutes=50) < (job.run_at or t.now) - t.now < timedelta(days=1)
                 ):
                     runs[job.id].called.clear()
                     runs[job.id].was_cancelled = True
@@ -266,9 +296,11 @@ def test_a_handler_takes_the_same_branches_wherever_it_is_interrupted(
     @example(("all", ("try", ("astep", "retry"), ("child",)), ("signal",), ("abort", "deadline", 1)))
     @example(("all", ("try", ("gather", ("astep", "dead"), ("atransaction", "flaky")), ("no signal",))))
     @example(("all", ("gather", ("add",), ("add and drop",)), ("patched",), ("sleep",), ("add",), ("dead child",)))
+    @example(("all", ("background", ("all", ("astep", "ok"), ("add",))), ("finally", ("astep", "dead"))))
+    @example(("finally", ("all", ("blip",), ("astep", "ok"), ("sleep",), ("blip",), ("timeout",))))
     def check(program: Node) -> None:
         [state] = finish([plain := Run(program)])
-        assert (plain.repeated, plain.undone) == ([], [] if state == "succeeded" else workflows.owed(plain))
+        assert (plain.repeated, plain.undone) == ([], workflows.owed(plain) if state == "cancelled" else [])
         crashes = [Run(program, number + 1) for number in range(plain.writes)]
         for run, end in zip(crashes, finish(crashes), strict=True):
             assert (end, run.seen, run.effects, run.repeated) == (state, plain.seen, plain.effects, []), run.crash_at

@@ -18,7 +18,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from rowlock import App, Context, Dead, Drop, JobGroup, Retry, Snooze
 from rowlock.errors import EnqueueValueError, StartRefused, TransactionMisuse, WrongDatabase
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
+from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, context
 from support.databases import Database
 from support.live import Live, hang_until_timeout, time_out
@@ -931,6 +931,7 @@ async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
     assert [event.outcome for event in live.told("settled")] == ["succeeded" if completed else "cancelled"]
 
 
+@pytest.mark.usefixtures("unhurried_cleanup")
 async def test_a_handler_that_continues_after_its_cancellation_at_a_shutdown_is_requeued(
     app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]]
 ) -> None:

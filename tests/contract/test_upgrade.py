@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Engine
 
 from rowlock.store import migrations
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.testing import TestApp
 from upgrade import program
 
@@ -43,7 +43,11 @@ def test_waiting_work_survives_an_upgrade(
         t.drain()
         assert program.note.result(1) == "finished"
         unfinished = [job for job in program.app.jobs.list().items if job.state != "succeeded"]
-        assert [(job.job, job.state) for job in unfinished] == [("note", "cancelled"), ("doomed", "dead")]
+        assert [(job.job, job.state) for job in unfinished] == [
+            ("note", "cancelled"),
+            ("book", "cancelled"),
+            ("doomed", "dead"),
+        ]
     # No "charge" is among them: saved steps don't run again.
     assert sorted(program.effects) == [
         "batch of 2",
@@ -55,6 +59,7 @@ def test_waiting_work_survives_an_upgrade(
         "late member",
         "new",
         "nightly 02 02:00",
+        "refund",
         "report",
         "retried, attempt 2",
         "shipped with receipt child",

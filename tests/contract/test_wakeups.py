@@ -15,7 +15,9 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from rowlock import App, JobGroup, Lease, QueueTable
+import rowlock
+from rowlock import App, Context, JobGroup, Lease, QueueTable
+from rowlock.features.steps.waker import Waker
 from rowlock.store import schema, wakeups
 from rowlock.store.dialects.postgresql.notifications import LibpqNotifications
 from rowlock.worker.claim.producer import LeaseClaimer
@@ -150,6 +152,46 @@ async def test_a_worker_of_this_process_starts_a_job_at_once(program: Callable[.
         await own.until_ran(1)
 
 
+@POSTGRESQL
+@pytest.mark.parametrize("how", ["sync", "async", "in a transaction", "operator", "after a notification"])
+async def test_a_signal_wakes_a_worker(
+    program: Callable[..., Program], engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    # contract: K4
+    own, go = program(), rowlock.Signal[int]("wake up")
+
+    @own.jobs.job(max_attempts=1, timeout=30, name="waits")
+    def waits(ctx: Context) -> None:
+        own.ran.append(ctx.wait_signal("go", go, timeout="1h"))
+
+    id = waits.enqueue().id
+    async with own.resting_worker():
+        await wait_until_async(lambda: own.app.jobs.list(state="waiting") and listening(engine))
+        if how == "sync":
+            waits.signal(go, 1, id=id)
+        elif how == "async":
+            await waits.asignal(go, 1, id=id)
+        elif how == "operator":
+            own.app.steps.signal(id, go.name, "1")
+        elif how == "in a transaction":
+            with engine.begin() as conn:
+                waits.using(conn).signal(go, 1, id=id)
+        else:  # the throttle drops the notification of a signal that comes just after the worker has polled
+            real = Waker._wake
+
+            async def wake_then_send(waker: Waker) -> bool:
+                has_more = await real(waker)
+                monkeypatch.setattr(Waker, "_wake", real)
+                waits.signal(go, 1, id=id)
+                return has_more
+
+            monkeypatch.setattr(Waker, "_wake", wake_then_send)
+            monkeypatch.setattr(wakeups, "GAP_S", NEVER_MS)
+            monkeypatch.setattr("rowlock.features.steps.waker.monotonic", lambda: 0.0)
+            waits.signal(rowlock.Signal[int]("another"), 0, id=id)
+        await own.until_ran(1)
+
+
 @pytest.mark.foundation("A row that the program publishes wakes its subscription")
 async def test_a_published_row_wakes_its_subscription_in_this_process(
     program: Callable[..., Program], engine: sa.Engine
@@ -275,7 +317,7 @@ async def test_the_listener_reconnects_after_other_connections_time_out(
     here, there = program(), program()
     async with there.resting_worker():
         before = listening(engine)
-        there.app.databases["default"].expire_connections()
+        there.app.databases["default"].trust.note_read_only()
         here.note.enqueue(1)
         await there.until_ran(1)
         await wait_until_async(lambda: len(after := listening(engine)) == 1 and after != before)
@@ -317,6 +359,7 @@ def test_a_stop_closes_a_connection_that_is_being_opened(
         await own.app.aclose()
 
     monkeypatch.setattr(dialect, "signals", slow)
+    monkeypatch.setattr(listener, "STOP_S", NEVER_MS / 1000)
     asyncio.run(stop_early())
     [connection] = opened
     with pytest.raises((psycopg.OperationalError, sqlite3.ProgrammingError), match="closed"):

@@ -631,6 +631,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
 # --- M6: at the end ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("unhurried_cleanup")
 async def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(make: Callable[..., Live]) -> None:
     # contract: M6
     live, signals, seen = make(runtime={"shutdown_ms": 150}, workers=2), Signals(), list[Any]()

@@ -119,6 +119,7 @@ async def test_a_deadlock_at_any_statement_loses_no_job_and_crashes_no_service(
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
+@pytest.mark.usefixtures("unhurried_cleanup")
 async def test_a_secret_argument_never_leaks(make: Callable[..., Live], caplog: pytest.LogCaptureFixture) -> None:
     # contract: S6
     """What is stored, logged at any level, told in events, and answered to operators: cancelled, released, rescued."""

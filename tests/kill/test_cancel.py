@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlalchemy as sa
 
 from rowlock import State
-from support.story import Table, complaints, limits, logged, mostly_slow, wait_logged
+from support.story import Table, complaints, logged, mostly_slow, wait_logged
 
 FAST = {"workers": 6, "poll_ms": 50}
 
@@ -74,16 +74,16 @@ async def work(ctx: Context) -> None:
     await ahold("middle", ctx)
     note("end", ctx)
 
-jobs.job(name="more", max_attempts=3, {limits})(work)
-jobs.job(name="last", max_attempts=1, {limits})(work)
-jobs.job(name="other", max_attempts=3, {limits})(work)
+jobs.job(name="more", max_attempts=3, timeout=60)(work)
+jobs.job(name="last", max_attempts=1, timeout=60)(work)
+jobs.job(name="other", max_attempts=3, timeout=60)(work)
 """
 
 
 # contract: O4, L7
 @mostly_slow("mariadb")
-def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.Engine, dialect: str) -> None:
-    kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
+def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.Engine) -> None:
+    kit = kill_kit(SOURCE, job=FAST)
     more, last, other = kit.module.jobs.jobs
     done = {job.name: job.using(key="k").enqueue() for job in (more, last, other)}
     table, records = Table(engine), kit.module.app.jobs
@@ -93,6 +93,7 @@ def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.En
     for name in ("more", "last"):
         assert records.cancel(done[name].id) is State.RUNNING
     first.kill()
+    table.end_leases()
     second = kit.start()
     table.wait(lambda rows: [row.state for row in rows[:2]] == ["cancelled"] * 2, story=kit.story)
     again = [one for one in kit.wait_for("start", 4) if one.pid == second.pid]
@@ -109,8 +110,8 @@ def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.En
 
 # contract: O4, L1, L3
 @mostly_slow("postgresql")
-def test_a_worker_that_froze_meanwhile_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
-    kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
+def test_a_worker_that_froze_meanwhile_changes_nothing(kill_kit, engine: sa.Engine) -> None:
+    kit = kill_kit(SOURCE, job=FAST)
     more = kit.module.jobs.jobs[0]
     done = more.enqueue()
     table, records = Table(engine), kit.module.app.jobs
@@ -118,6 +119,7 @@ def test_a_worker_that_froze_meanwhile_changes_nothing(kill_kit, engine: sa.Engi
     kit.wait_for("start")
     stopped.pause()
     assert records.cancel(done.id) is State.RUNNING
+    table.end_leases()
     other = kit.start()
     table.wait(lambda rows: rows[0].state == "cancelled", story=kit.story)
     ended = table.rows()

@@ -11,15 +11,19 @@ import socket
 import subprocess
 import sys
 import time
+from datetime import UTC, datetime
 
 import pytest
+from celery import Celery
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from kombu import Connection, Exchange, Queue
 
 from rowlock.celery.revocations import ANNOUNCE
+from rowlock.errors import DeclarationError
 from rowlock.worker import this_process
 from support.django_site import Site
 from support.kill import is_gone
+from support.proxy import Proxy
 from support.waiting import BOUND, wait_until
 
 on_sqlite = pytest.mark.databases("sqlite", reason="Y3: the adapter has no SQL of its own")
@@ -62,13 +66,6 @@ def stubborn():
     except BaseException as error:
         note(type(error).__name__)
         raise
-
-@task()
-def tidy():
-    try:
-        time.sleep(100)
-    except SoftTimeLimitExceeded:
-        return "tidied"
 
 @task(acks_late=True)
 def member(n):
@@ -134,13 +131,31 @@ def test_a_shutdown_waits_for_a_task_that_a_child_has_just_got(shop):  # contrac
     assert [job.state for job in kit.module.app.jobs.list(job="say").items] == ["succeeded"]
 
 
+TIDY = """
+from signal import SIG_BLOCK, SIG_UNBLOCK, SIGUSR1, pthread_sigmask
+
+signals.task_revoked.connect(lambda signum, **_: note(f"revoked {signum}"), weak=False)
+
+@task()
+def defer_the_soft_limit():  # Celery's timer starts before the task does
+    pthread_sigmask(SIG_BLOCK, [SIGUSR1])
+
+@task()
+def tidy():
+    try:
+        pthread_sigmask(SIG_UNBLOCK, [SIGUSR1])
+        time.sleep(100)
+    except SoftTimeLimitExceeded:
+        return "tidied"
+"""
+
+
 @on_sqlite
 def test_celery_enforces_time_limits_and_a_revoke_passes_its_signal_on(shop):
     # contract: Y3, Y4
-    kit = shop(
-        "prefork", more="signals.task_revoked.connect(lambda signum, **_: note(f'revoked {signum}'), weak=False)"
-    )
+    kit = shop("prefork", more=TIDY)
     tasks, worker = kit.module, start(kit, "--concurrency=1")
+    get(tasks.defer_the_soft_limit.delay(), 60)
     assert get(tasks.tidy.apply_async(soft_time_limit=0.2), 60) == "tidied"
     with pytest.raises(TimeLimitExceeded):
         get(tasks.endless.apply_async(link_error=tasks.say.si("errback")), 60)
@@ -395,6 +410,7 @@ def broker(request):
             client.delete(queue, *client.keys(f"*{queue}*"))
         else:
             connection.default_channel.queue_delete(queue)
+            connection.default_channel.queue_delete(f"{queue}_billing")
 
 
 def before_rowlock(kit, source):
@@ -417,6 +433,7 @@ def test_the_cut_over_with_a_live_celery_worker(shop, broker, monkeypatch):
     kit.wait_for("tail", timeout=60)
     refused = kit.run("celery", "move", url, f"{kit.name}:app")
     assert (refused.wait(60), "Celery workers are still connected" in refused.stderr) == (1, True), refused.stderr
+    assert kit.run("celery", "move", url, f"{kit.name}:app", "--queue", f"{queue}_billing").wait(60) == 0
     old.term()
     old.wait(60)
     with Connection(url) as connection:
@@ -443,7 +460,7 @@ from {kit.name} import *
 from rowlock.celery import move
 move.PING_S = 0.1
 enqueue = app.enqueue_many
-app.enqueue_many = lambda calls: enqueue(calls)[0].id == 7 and os.kill(os.getpid(), 9)
+app.enqueue_many = lambda calls, **options: enqueue(calls, **options)[0].id == 7 and os.kill(os.getpid(), 9)
 celery.rowlock.move({url!r}, (), lambda *_: None)
 """
     assert kit._add([sys.executable, "-c", dies], None, fork=False).wait(60) == -9
@@ -468,8 +485,322 @@ def test_a_message_that_a_killed_worker_held_moves_to_its_queue(shop, broker, mo
         video(producer.channel).get()
         producer.channel.qos._delivered.clear()  # a killed worker hands nothing back
     monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
-    assert tasks.celery.rowlock.move(url, (), lambda *_: None) == {"moved": 1}
+    assert tasks.celery.rowlock.move(url, ["another"], lambda *_: None) == ({}, {queue: 1})
+    assert tasks.celery.rowlock.move(url, (), lambda *_: None) == ({"moved": 1}, {})
     assert [job.queue for job in tasks.app.jobs.list().items] == [queue]
+
+
+@on_postgresql
+def test_a_move_commits_each_job_whatever_transaction_is_open(shop, broker, engine, monkeypatch):
+    # contract: Y7
+    url, queue = broker
+    kit = shop(broker=url, queue=queue)
+    before_rowlock(kit, "say.delay(1)")
+    monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
+    with engine.connect() as connection, kit.module.app.bind(connection):  # as with Django's AUTOCOMMIT=False
+        kit.module.celery.rowlock.move(url, (), lambda *_: None)
+    assert len(kit.module.app.jobs.list().items) == 1
+
+
+# --- a broker that another service shares, and what works only with a broker ------------------------------------
+
+only_redis = pytest.mark.parametrize("broker", [("redis://127.0.0.1:6379/13", 6379)], indirect=True, ids=["redis"])
+
+
+@pytest.fixture(params=[True, pytest.param(False, marks=pytest.mark.slow)], ids=["rowlock", "control"])
+def attached(request, monkeypatch):
+    """Whether the program calls `attach`. The control shows what the same program does on its old broker."""
+    monkeypatch.setenv("BEFORE_ROWLOCK", "" if request.param else "1")
+    monkeypatch.setattr("celery._state._tls.current_app", None)
+    return request.param
+
+
+def neighbour(url):
+    return Celery("billing", broker=url, fixups=[], set_as_current=False)
+
+
+def length(url, queue):
+    with Connection(url) as connection:
+        return connection.default_channel.queue_declare(queue, passive=url.startswith("amqp")).message_count
+
+
+@pytest.mark.rest
+@on_sqlite
+def test_another_services_tasks_stay_and_its_tasks_for_us_are_reported(shop, broker, attached, monkeypatch):
+    # contract: Y7
+    url, queue = broker
+    kit, theirs = shop(broker=url, queue=queue), f"{queue}_billing"
+    app, check = kit.module.app, ("check", f"{kit.name}:app", "--old-broker", url)
+    with neighbour(url) as billing:
+        billing.send_task("say", ["paid"], queue=queue)
+        billing.send_task("billing.charge", queue=theirs)
+    if attached:
+        found = kit.run(*check)
+        assert (found.wait(60), f"old-broker Queue {queue!r} has 1 task" in found.stderr) == (1, True), found.stderr
+        moved = kit.run("celery", "move", url, f"{kit.name}:app")
+        assert (moved.wait(60), [job.job for job in app.jobs.list().items]) == (0, ["say"])
+        assert (theirs if url.startswith("redis") else "list_queues") in moved.stderr
+        assert kit.run(*check).wait(60) == 0
+    start(kit, "--without-mingle")
+    kit.wait_for("paid", timeout=60)
+    assert length(url, theirs) == 1
+
+
+@pytest.mark.rest
+@on_sqlite
+def test_a_move_takes_only_known_tasks_or_the_named_queues(shop, broker, monkeypatch):
+    # contract: Y7
+    url, queue = broker
+    move, theirs = shop(broker=url, queue=queue).module.celery.rowlock.move, f"{queue}_billing"
+    monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
+    with neighbour(url) as billing:
+        for name in (queue, theirs):
+            billing.send_task("billing.charge", queue=name)
+    wait_until(lambda: length(url, theirs))
+    counts, others = move(url, [theirs], lambda *_: None)
+    assert (counts, others[queue]) == ({"moved": 1}, 1)
+    with neighbour(url) as billing:
+        billing.send_task("say", queue=queue)
+    wait_until(lambda: length(url, queue) == 2)
+    assert move(url, (), lambda *_: None)[0] == {"moved": 1, "left": 1}
+
+
+@pytest.mark.rest
+@on_sqlite
+def test_a_move_leaves_an_unreadable_held_message(shop, broker, monkeypatch):
+    # contract: Y7
+    url, queue = broker
+    if not url.startswith("redis"):
+        pytest.skip("Y7: RabbitMQ requeues held messages by itself")
+    move = shop(broker=url, queue=queue).module.celery.rowlock.move
+    monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
+    with neighbour(url) as billing, billing.connection_for_write() as connection:
+        billing.send_task("say", queue=queue)
+        client, held = connection.default_channel.client, connection.default_channel.unacked_key
+        client.hset(held, queue, "no JSON")
+        try:
+            assert move(url, (), lambda *_: None)[0] == {"moved": 1, "left": 1}
+        finally:
+            assert client.hdel(held, queue) == 1
+
+
+SECOND_APPLICATION = """
+from celery import current_app, shared_task, signature
+
+if "worker" in sys.argv or "sender" in sys.argv:  # a shared task would reach the applications of later tests
+    @shared_task(name="mail")
+    def mail():
+        note("mail")
+
+@task()
+def order():
+    queue = celery.conf.task_default_queue
+    for is_current in (False, True):
+        billing = Celery("billing", broker=celery.conf.broker_url, task_default_queue=queue, set_as_current=is_current)
+        billing.send_task("billing.charge", queue=f"{queue}_billing")
+        for send in (mail.delay, signature("say", ["mail"]).delay, lambda: current_app.send_task("mail")):
+            try:
+                send()
+            except Exception as error:
+                note(type(error).__name__)
+"""
+
+
+@pytest.mark.rest
+@on_sqlite
+def test_a_second_application_takes_no_task_to_the_old_broker(shop, broker, attached):
+    # contract: Y15
+    url, queue = broker
+    kit = shop(broker=url, queue=queue, more=SECOND_APPLICATION)
+    result = kit.module.order.delay()
+    start(kit, "--without-mingle")
+    program = f"from {kit.name} import *; celery.set_current(); order()"
+    web = kit._add([sys.executable, "-c", program, "sender"], None, fork=False)
+    assert (web.wait(60), get(result, 60)) == (0, None), web.stderr
+    assert len(kit.effects(DeclarationError.__name__)) == (6 if attached else 0)
+    kit.wait_for("mail", 6 if attached else 12)
+    assert length(url, f"{queue}_billing") == 4
+
+
+OWN_STRATEGY = """
+def collect(task, app, consumer, **_):  # celery-batches takes its messages in this way
+    return lambda message, *_, **__: (message.ack(), note("collected"))
+
+@task(Strategy=f"{__name__}:collect")
+def clicks(): ...
+"""
+
+
+@pytest.mark.rest
+@on_sqlite
+@only_redis
+def test_a_task_with_its_own_strategy_is_refused(shop, broker, attached):
+    # contract: Y6
+    kit = shop(broker=broker[0], queue=broker[1], more=OWN_STRATEGY)
+    worker = start(kit, "--without-mingle")
+    if attached:
+        for process in (kit.run("check", f"{kit.name}:app"), worker):
+            assert (process.wait(60), "'clicks' has its own Strategy" in process.stderr) == (1, True)
+    else:
+        kit.module.clicks.delay()
+        kit.wait_for("collected", timeout=60)
+
+
+@pytest.mark.rest
+@on_sqlite
+@only_redis
+def test_events_arrive_or_the_worker_warns(shop, broker, attached):
+    # contract: Y12
+    url, queue = broker
+    kit = shop(broker=url, queue=queue, more=f"celery.conf.event_exchange = '{queue}_events'")
+    result, worker = kit.module.say.delay("ran"), start(kit, "-E", "--without-mingle")
+    get(result, 60)
+    assert ("event_broker" in worker.stderr) == attached
+    if not attached:
+        with Connection(url) as connection:
+            kit.module.celery.events.Receiver(connection).capture(limit=1, timeout=BOUND, wakeup=False)
+
+
+# --- an outage that outlasts the lease ----------------------------------------------------------------------------
+
+on_servers = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Y16: SQLite has no network")
+OUTAGE = """
+app.limit("encoders", concurrency=5)
+for name, options in {"brief": {}, "locked": {"lock": "one"}, "limited": {"limit": "encoders"}}.items():
+    @celery.task(name=name, shared=False, lazy=False, bind=True, rowlock=options)
+    def held(self):
+        hold(self.name)
+celery.conf.task_ignore_result = True  # so only the job knows of a success
+"""
+
+
+def state_of(kit, name):
+    [job] = kit.module.app.jobs.list(job=name).items
+    return job.state, job.attempt, job.error_category
+
+
+@pytest.mark.rest
+@on_servers
+def test_an_outage_kills_only_tasks_that_start_again_or_have_a_lock_or_a_limit(shop):
+    # contract: Y16
+    kit, killed = shop("prefork", more=OUTAGE, job={"lease_ms": 6_000}), ("late", "locked", "limited")
+    tasks, pids = kit.module, {}
+    with Proxy(kit.url) as proxy:
+        start(kit, "--concurrency=6", url=proxy.url)
+        for name in ("early", "brief"):
+            tasks.celery.tasks[name].apply_async(link_error=tasks.say.si("errback"))
+            kit.wait_for(name, timeout=60)
+        for name in killed:
+            tasks.celery.tasks[name].delay()
+            pids[name] = kit.wait_for(name)[0].pid
+        start(kit, "--hostname=idle", url=proxy.url)
+        wait_until(lambda: len(tasks.app.workers.list()) == 2, 60)
+        proxy.mode("reset")
+        kit.release("brief")
+        wait_until(lambda: all(map(is_gone, pids.values())))
+        wait_until(lambda: all(job.lease_expires_at < datetime.now(UTC) for job in tasks.app.jobs.list().items))
+        proxy.mode("pass")
+        wait_until(lambda: {"locked", "limited"} <= set(dead(kit)), 60, kit.story)
+        assert (state_of(kit, "early"), state_of(kit, "brief")) == (("running", 1, None), ("succeeded", 1, None))
+        kit.release("early")
+        wait_until(lambda: state_of(kit, "early") == ("succeeded", 1, None))
+    assert ([len(kit.effects(name)) for name in ("early", "brief")], tasks.app.jobs.list(job="say").items) == (
+        [1, 1],
+        [],
+    )
+
+
+@pytest.mark.rest
+@on_servers
+def test_a_worker_that_was_cut_off_takes_its_tasks_back_and_can_still_stop_them(shop):
+    # contract: Y16
+    kit = shop("prefork", job={"lease_ms": 6_000})
+    tasks = kit.module
+    chain, stubborn = (tasks.early.si() | tasks.say.si("next")).delay(), tasks.stubborn.delay()
+    with Proxy(kit.url) as proxy:
+        start(kit, url=proxy.url)
+        kit.wait_for("early", timeout=60), kit.wait_for("stubborn")
+        proxy.mode("reset")
+        start(kit, "--hostname=other")
+        wait_until(lambda: len(dead(kit)) == 2, 60)  # to the others, this is a crash
+        proxy.mode("pass")
+        wait_until(lambda: state_of(kit, "early") == state_of(kit, "stubborn") == ("running", 1, None))
+        stubborn.revoke(terminate=True)
+        kit.release("early")
+        kit.wait_for("next"), kit.wait_for("SystemExit")
+        wait_until(lambda: state_of(kit, "early") == ("succeeded", 1, None))
+    assert (len(kit.effects("early")), chain.parent.state) == (1, "SUCCESS")
+
+
+SENDS_IN_OUTAGE = """
+from functools import cache
+
+first_try, note_once = cache(time.monotonic), cache(note)
+if "worker" in sys.argv:  # each task has waited when it gives up, or is still trying after a lease
+    signals.task_postrun.connect(lambda **_: note_once("waited"), weak=False)
+    celery.rowlock.publisher.report_wait = lambda *_: time.monotonic() > first_try() + 7 and note_once("waited")
+
+@task(bind=True)
+def again(self):
+    if not self.request.retries:
+        hold("again")
+        raise self.retry(countdown=0)
+    note("retried")
+"""
+
+
+@pytest.mark.rest
+@on_postgresql
+def test_a_chain_and_a_retry_outlast_an_outage(shop):
+    # contract: Y10, Y16
+    kit = shop("prefork", more=SENDS_IN_OUTAGE, job={"lease_ms": 6_000})
+    tasks = kit.module
+    (tasks.early.si() | tasks.say.si("next")).delay(), tasks.again.delay()
+    with Proxy(kit.url) as proxy:
+        start(kit, url=proxy.url)
+        kit.wait_for("early", timeout=60), kit.wait_for("again")
+        start(kit, "--hostname=idle", url=proxy.url)
+        wait_until(lambda: len(tasks.app.workers.list()) == 2, 60)
+        proxy.mode("reset")
+        kit.release("early"), kit.release("again")
+        kit.wait_for("waited", 2, timeout=90)
+        proxy.mode("pass")
+        wait_until(lambda: dead(kit) or {job.state for job in tasks.app.jobs.list().items} == {"succeeded"}, 60)
+    assert (dead(kit), [len(kit.effects(name)) for name in ("early", "next", "again", "retried")]) == ({}, [1] * 4)
+
+
+@pytest.mark.rest
+@on_postgresql
+def test_time_limits_hold_after_the_lease(shop, engine):
+    # contract: Y16
+    kit = shop("prefork", job={"lease_ms": 6_000})
+    kit.module.early.apply_async(time_limit=9), kit.module.stubborn.delay()
+    with engine.begin() as connection:  # in place of a day
+        connection.exec_driver_sql("UPDATE rowlock_job SET timeout_ms = 9000 WHERE job = 'stubborn'")
+    with Proxy(kit.url) as proxy:
+        start(kit, url=proxy.url)
+        pids = [kit.wait_for(name, timeout=60)[0].pid for name in ("early", "stubborn")]
+        proxy.mode("reset")
+        wait_until(lambda: all(map(is_gone, pids)), 60)
+        proxy.mode("pass")
+        wait_until(lambda: len(dead(kit)) == 2, 60, kit.story)
+    assert state_of(kit, "early") == ("dead", 1, "timed_out")
+
+
+@pytest.mark.slow
+@on_sqlite
+@only_redis
+def test_on_redis_a_task_outlasts_an_outage(shop, broker, monkeypatch):
+    # contract: Y16
+    monkeypatch.setenv("BEFORE_ROWLOCK", "1")
+    with Proxy(broker[0]) as proxy:
+        kit = shop("prefork", broker=proxy.url, queue=broker[1])
+        result, worker = kit.module.early.delay(), start(kit, "--without-mingle")
+        kit.wait_for("early", timeout=60)
+        proxy.mode("reset")
+        wait_until(lambda: "Connection to broker lost" in worker.stderr)
+        kit.release("early")
+        assert get(result) is None
 
 
 # --- Django ------------------------------------------------------------------------------------------------------

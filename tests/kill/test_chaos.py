@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 
+from chaos import probe, tables
+from chaos.config import Config
 from chaos.history import History
 from chaos.rules.ownership import fencing
 from mutants.apply import ROOT, mutate
 from mutants.catalogue import MUTANTS
 from support.own import OwnServer
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -66,6 +70,21 @@ def test_an_interrupted_run_leaves_a_given_server_unchanged(own_database, dialec
             assert run.wait() == 130
         assert set(connection.scalars(databases)) == before
         assert sa.inspect(connection).get_table_names() == []
+
+
+def test_the_probe_sees_no_stall_in_a_worker_that_blocks_itself(tmp_path: Path) -> None:
+    def cpu_waits() -> list[float]:
+        [log] = tmp_path.glob("effects/*")
+        return [json.loads(line)["cpu_wait"] for line in log.read_text().split("\n")[:-1]]
+
+    config = Config(f"sqlite:///{tmp_path}/chaos.db", str(tmp_path), {}, ())
+    tables.probes.create(sa.create_engine(config.url, poolclass=sa.NullPool))
+    with ExitStack() as cleanup, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as blocked:
+        probe.start(config, cleanup)
+        (watched := config.workers / f"worker-1.{blocked.pid}").touch()
+        wait_until(lambda: len(waits := cpu_waits()) >= 3 and waits[-3] == waits[-1])
+        blocked.kill()
+        wait_until(lambda: not watched.exists())
 
 
 def test_an_unreachable_server_is_reported_without_its_password(tmp_path: Path) -> None:

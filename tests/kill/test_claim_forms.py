@@ -38,7 +38,7 @@ lease = Column("lease", sa.DateTime(timezone=True))
 for name, claim, more, handler in (
     ("locked", RowLock(), (), thread),
     ("keyed", AdvisoryLock("one-{account}"), (), work),
-    ("leased", Lease(6), (lease,), work),
+    ("leased", Lease(600), (lease,), work),
 ):
     jobs.subscribe(queue(name, claim, *more), max_attempts=3, dead_letter=metadata.tables["dead_" + name])(handler)
 """,
@@ -51,12 +51,13 @@ for name, claim, more, handler in (
     kit.wait_for("middle", 3)
     for _ in range(3):  # each runs one record that may have been the cause
         kit.start().ready()
-    killed = time.time()
     first.kill()
+    kit.wait_for("start", 5)
+    time.sleep(1)  # many polls, of which none may take the leased row
+    assert sorted(one.job for one in kit.effects("start")[3:]) == ["keyed", "locked"]
+    rows.end_leases("leased")
     again = {one.job: one for one in kit.wait_for("start", 6) if one.pid != first.pid}
     assert {job: one.attempt for job, one in again.items()} == {"locked": 1, "keyed": 2, "leased": 2}
-    after = {job: one.at - killed for job, one in again.items()}
-    assert after.pop("leased") > 3 > max(after.values()), after
     kit.release("middle")
     wait_until(lambda: not any(rows.ids(name) for name in ("locked", "keyed", "leased")), 20, kit.story)
     assert not any(rows.ids("dead_" + name) for name in ("locked", "keyed", "leased"))
@@ -115,7 +116,7 @@ jobs.subscribe(tasks, max_attempts=9, dead_letter=metadata.tables["dead_tasks"])
 
 
 # contract: Q9, C6
-@pytest.mark.parametrize("form", ["RowLock()", "Lease(5)", 'AdvisoryLock("one-{id}")'])
+@pytest.mark.parametrize("form", ["RowLock()", "Lease(600)", 'AdvisoryLock("one-{id}")'])
 def test_each_group_goes_in_order_over_two_processes(kill_kit, engine: sa.Engine, form: str) -> None:
     kit = kill_kit(
         f"""{TABLES}

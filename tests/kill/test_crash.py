@@ -8,7 +8,8 @@ import time
 import pytest
 import sqlalchemy as sa
 
-from support.story import Table, complaints, lease_of, limits, mostly_slow
+from support.kill import only_in_workers
+from support.story import Table, complaints, limits, mostly_slow
 from support.waiting import wait_until
 
 FAST = {"workers": 8, "poll_ms": 50}
@@ -16,17 +17,18 @@ FAST = {"workers": 8, "poll_ms": 50}
 
 # contract: C4, L1, L7, R2, K2
 @pytest.mark.foundation("Delivery is at least once")
-def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine: sa.Engine, dialect: str) -> None:
+def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
-        f"""
+        """
     async def work(ctx: Context) -> None:
         note("start", ctx)
         await ahold("middle", ctx)
         note("end", ctx)
 
     for most in (1, 2, 3):
-        jobs.job(name=f"most {{most}}", max_attempts=most, {limits(dialect)})(work)
+        jobs.job(name=f"most {most}", max_attempts=most, timeout=600, lease=600)(work)
     """,
+        after=only_in_workers("from rowlock.worker.maintenance import rescuer; rescuer.LONGEST_PAUSE_S = 0.25"),
         job=FAST,
     )
     for job in kit.module.jobs.jobs:
@@ -37,18 +39,18 @@ def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine
     # Two, as a process runs one record at a time whose last attempt didn't end.
     idle = [kit.start().ready(), kit.start().ready()]
 
-    killed = time.time()
     first.kill()
+    lease_end = table.end_leases(in_s=1)
     again = [one for one in kit.wait_for("start", 5) if one.pid != first.pid]
     assert sorted((one.job, one.attempt) for one in again) == [("most 2", 2), ("most 3", 2)]
-    # The last renewal was at most a third of the lease old, so that it can not have ended before.
-    assert all(one.at - killed > 0.6 * lease_of(dialect) for one in again)
+    assert all(one.at >= lease_end for one in again)
     table.wait(lambda rows: rows[0].state == "dead")
     assert table.ends()["most 1"] == ("dead", 1, "attempts_exhausted")
 
     kit.wait_for("middle", 5)
     for worker in idle:
         worker.kill()
+    table.end_leases()
     later = kit.start()  # nobody was alive meanwhile
     assert [(one.job, one.attempt) for one in kit.wait_for("start", 6) if one.pid == later.pid] == [("most 3", 3)]
     kit.release("middle")

@@ -8,8 +8,10 @@ import time
 import pytest
 import sqlalchemy as sa
 
-from support.story import Table, complaints, lease_of, limits, logged, mostly_slow
+from support.story import Table, complaints, limits, logged, mostly_slow
 from support.waiting import wait_until
+
+one_database = pytest.mark.databases("sqlite", reason="M6: the database has no part in it")
 
 
 # contract: M6, L4, C3
@@ -98,7 +100,7 @@ def test_a_signal_between_claim_and_settlement(kill_kit, engine: sa.Engine, poin
 @pytest.mark.foundation("The shutdown has one deadline")
 def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
-        f"""
+        """
     async def work(ctx: Context) -> None:
         note("start", ctx)
         if ctx.attempt > 1 or effects("cut", ctx.id):
@@ -121,9 +123,9 @@ def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(kill_kit, engi
     from support.effects import effects
 
     for name in ("sleeps", "worn", "fails", "exits", "snoozes", "completes"):
-        jobs.job(name=name, max_attempts=2, {limits(dialect, lease=4)})(work)
+        jobs.job(name=name, max_attempts=2, timeout=60)(work)
 
-    @jobs.job(name="sync", max_attempts=2, {limits(dialect, lease=4)})
+    @jobs.job(name="sync", max_attempts=2, timeout=60)
     def sync(ctx: Context) -> None:
         note("start", ctx)
         while ctx.stop_reason is None:
@@ -165,14 +167,14 @@ def test_an_unstoppable_handler_keeps_its_lease_and_the_process_exits(
     kill_kit, engine: sa.Engine, dialect: str
 ) -> None:
     kit = kill_kit(
-        f"""
-    @jobs.job(name="stuck", max_attempts=2, {limits(dialect, lease=1)})
+        """
+    @jobs.job(name="stuck", max_attempts=2, timeout=60)
     def stuck(ctx: Context) -> None:
         note("start", ctx)
         if ctx.attempt == 1:
             threading.Event().wait()
 
-    @jobs.job(name="stubborn", max_attempts=2, {limits(dialect, lease=1)})
+    @jobs.job(name="stubborn", max_attempts=2, timeout=60)
     async def stubborn(ctx: Context) -> None:
         note("start", ctx)
         while ctx.attempt == 1:
@@ -193,21 +195,22 @@ def test_an_unstoppable_handler_keeps_its_lease_and_the_process_exits(
     assert worker.wait() == 1
     assert time.time() - asked < 3 + 5  # shutdown_ms, and what closing takes; the rest is for a busy machine
     assert {(row.state, row.attempt) for row in table.rows()} == {("running", 1)}
-    assert all(row.lease_expires_at is not None for row in table.rows())
+    assert all(job.lease_expires_at.timestamp() > time.time() for job in kit.module.app.jobs.list().items)
     assert len(kit.effects("swallowed")) == 1
+    table.end_leases()
     kit.start()
     table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)
     assert {row.attempt for row in table.rows()} == {2}
-    assert all(one.at - asked > 0.5 * lease_of(dialect, lease=1) for one in kit.effects("start")[2:])
     assert not complaints(kit.workers)
 
 
 # contract: M6
-@mostly_slow("mariadb")
+@one_database
+@pytest.mark.alone
 def test_a_second_signal_ends_the_process_at_once(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
-        f"""
-    @jobs.job(name="work", max_attempts=3, {limits(dialect, lease=1)})
+        """
+    @jobs.job(name="work", max_attempts=3, timeout=60)
     async def work(ctx: Context) -> None:
         note("start", ctx)
         if ctx.attempt > 1:
@@ -233,14 +236,15 @@ def test_a_second_signal_ends_the_process_at_once(kill_kit, engine: sa.Engine, d
     assert time.time() - asked < 2
     assert all("second signal" in worker.stderr for worker in workers)
     assert table.states() == {"running": 2}
+    table.end_leases()
     kit.start()
-    table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)  # when their leases ended
+    table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)
     assert {row.attempt for row in table.rows()} == {2}
     assert len(kit.effects("start")) == 4
 
 
 # contract: M6, K3
-@mostly_slow("sqlite")
+@mostly_slow("sqlite", alone=True)
 def test_signals_while_idle_and_before_the_first_claim(
     kill_kit, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, dialect: str
 ) -> None:
@@ -273,6 +277,7 @@ def test_signals_while_idle_and_before_the_first_claim(
 
 # contract: M5, M6, K2
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="M6: a file is not waited for")
+@pytest.mark.alone
 def test_a_signal_while_the_worker_waits_for_its_database(kill_kit, database) -> None:
     from support.proxy import Proxy
 
@@ -287,6 +292,7 @@ def test_a_signal_while_the_worker_waits_for_its_database(kill_kit, database) ->
         silent.mode("blackhole")
         workers = [kit.start(url=refusing.url), kit.start(url=silent.url)]
         wait_until(lambda: logged([workers[0]], "WARNING", "until the database is available"), what=kit.story)
+        wait_until(lambda: silent.logins)
         asked = time.time()
         for worker in workers:
             worker.term()

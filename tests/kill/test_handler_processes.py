@@ -140,6 +140,40 @@ def work(ctx: Context) -> None:
     assert worker.wait() == 0
 
 
+# contract: U26
+@all_on_sqlite("when", ["in the step", "after its retry"])
+def test_a_cancelled_saga_stops_after_its_process_is_killed(kill_kit: Any, when: str, dialect: str) -> None:
+    kit = kill_kit(
+        HEAD
+        + """
+@jobs.job(name="refund", max_attempts=1, timeout=30)
+def refund(ctx: Context) -> None:
+    note("refund", ctx)
+
+def charge(ctx: Context, when: str) -> None:
+    if when == "in the step" or ctx.attempt > 1:
+        app.jobs.cancel(ctx.id)
+    if ctx.attempt == 1:
+        time.sleep(60)
+
+@jobs.job(name="order", max_attempts=2, timeout=5, executor="process")
+def order(ctx: Context, when: str) -> None:
+    ctx.add_compensation("refund", refund.prepare())
+    ctx.step("charge", charge, ctx, when)
+    ctx.sleep("pack", "1d")
+""",
+        job=JOB,
+    )
+    jobs, id = kit.module.app.jobs, kit.module.order.enqueue(when).id
+    kit.start()
+    wait_until(lambda: jobs.get(id).state in {"dead", "cancelled"}, what=kit.story)
+    assert not kit.effects()
+    assert jobs.explain(id).facts["interrupted"]
+    jobs.replay(id)
+    wait_until(lambda: jobs.get(id).state == "cancelled", what=kit.story)
+    assert [effect.what for effect in kit.effects()] == ["refund"]
+
+
 # contract: R3, R4
 @all_on_sqlite("how", ["crashes", "exits", "SystemExit", "eats memory", "fails oddly", "floods its output"])
 def test_a_crash_ends_only_its_attempt(kill_kit: Any, engine: sa.Engine, how: str, dialect: str) -> None:
@@ -290,7 +324,7 @@ def test_the_process_ends_with_its_worker(kill_kit: Any, engine: sa.Engine) -> N
     kit = kill_kit(
         HEAD
         + """
-@jobs.job(name="work", max_attempts=2, timeout=60, lease=1, executor="process")
+@jobs.job(name="work", max_attempts=2, timeout=60, executor="process")
 def work(ctx: Context) -> None:
     child = subprocess.Popen(["sleep", "60"], start_new_session=True)
     note(str(child.pid), ctx)
@@ -300,7 +334,7 @@ def work(ctx: Context) -> None:
 @jobs.job(name="fork", max_attempts=1, timeout=60)
 def fork(ctx: Context) -> None:
     if os.fork() == 0:
-        time.sleep(5)  # it outlives the worker, and must not hide that this one is gone
+        hold("middle")  # it outlives the worker, and must not hide that this one is gone
         os._exit(0)
     note("forked", ctx)
 """,
@@ -313,9 +347,12 @@ def fork(ctx: Context) -> None:
     kit.module.fork.enqueue()
     kit.wait_for("forked")
     worker.kill()
-    wait_until(lambda: is_gone(handler) and is_gone(child), 3, kit.story)
+    try:
+        wait_until(lambda: is_gone(handler) and is_gone(child), what=kit.story)
+    finally:
+        kit.release("middle")
+    Table(engine).end_leases()
     kit.start()
-    kit.release("middle")
     Table(engine).wait(lambda rows: rows[0].state == "succeeded", story=kit.story)
     assert (kit.module.app.jobs.get(work.id).attempt, len(kit.effects("end"))) == (2, 1)
 
@@ -337,6 +374,7 @@ def work(ctx: Context) -> None:
     kit.module.work.enqueue()
     worker = kit.start()
     [begun] = kit.wait_for("start")
+    wait_until(kit.module.app.workers.list)  # without a heartbeat, the next worker would wait for the lease
     worker.kill()
     wait_until(lambda: is_gone(begun.pid), 5, kit.story)
     kit.start()  # on the same machine: it doesn't wait for the lease

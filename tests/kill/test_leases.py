@@ -13,7 +13,7 @@ SERVERS = pytest.mark.databases(
 
 
 # contract: L4, L7, K3
-@mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"))  # L5: on SQLite the lease covers the timeout instead
+@mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"), alone=True)  # L5: SQLite's lease covers the timeout
 def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         """
@@ -67,6 +67,7 @@ def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine
 
 # contract: L5, L1
 @pytest.mark.databases("sqlite", reason="L5: only there does a handler's write transaction block renewal")
+@pytest.mark.alone
 def test_a_handler_may_hold_sqlites_write_lock_for_nine_tenths_of_its_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         """

@@ -69,15 +69,13 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
     assert not complaints([worker], dead=table.one("gives up").id)
 
 
-# contract: C4, L7, K2
+# contract: C4, C9, K2
 @pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
-def test_a_lost_claim_response_spends_an_attempt_but_loses_no_job(
-    kill_kit, database: Database, engine: sa.Engine, then: str
-) -> None:
+def test_a_lost_claim_response_costs_no_attempt(kill_kit, database: Database, engine: sa.Engine, then: str) -> None:
     kit = kill_kit(
         """
-    @jobs.job(name="work", max_attempts=3, timeout=60, lease=2)
+    @jobs.job(name="work", max_attempts=1, timeout=60, lease=6)
     def work(ctx: Context) -> None:
         note("start", ctx)
     """,
@@ -93,10 +91,9 @@ def test_a_lost_claim_response_spends_an_attempt_but_loses_no_job(
         proxy.after(claimed_by, then, commit=not is_one_statement)
         work.enqueue_many([None] * 3)
         proxy.cut.wait()
-        assert table.states() == {"running": 3}  # by a claim that nobody knows of
         table.wait(lambda rows: all(row.state == "succeeded" for row in rows), 60, kit.story)
-        assert {row.attempt for row in table.rows()} == {2}
-        assert [one.attempt for one in kit.effects("start")] == [2, 2, 2]
+        assert {row.attempt for row in table.rows()} == {1}
+        assert [one.attempt for one in kit.effects("start")] == [1, 1, 1]
         worker.term()
         assert worker.wait() == 0
     assert not complaints([worker])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -88,6 +90,27 @@ def test_what_needs_posix_is_refused_at_the_start(kit: Any, flags: list[str], na
 @pytest.mark.slow
 def test_the_demo_works(kit: Any) -> None:
     assert kit.run("demo").wait(90) == 0
+
+
+# Like the python.exe of a venv on Windows, this starts the interpreter as a child that ends with it.
+LAUNCHER = f"""#!{sys.executable}
+import ctypes, signal, subprocess, sys
+PR_SET_PDEATHSIG = 1
+end_with_parent = lambda: ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+child = subprocess.Popen([sys.executable, *sys.argv[1:]], preexec_fn=end_with_parent)
+signal.signal(signal.SIGTERM, lambda *_: child.terminate())
+sys.exit(child.wait())
+"""
+
+
+# contract: K10
+@pytest.mark.skipif(sys.platform != "linux", reason="the launcher needs prctl")
+def test_the_demo_works_behind_a_launcher(tmp_path: Path) -> None:
+    launcher = tmp_path / "python"
+    launcher.write_text(LAUNCHER)
+    launcher.chmod(0o755)
+    program = f"import sys; sys.executable = {str(launcher)!r}; from rowlock.cli import main; main()"
+    subprocess.run([sys.executable, "-c", program, "demo", "--output", tmp_path / "out"], check=True)
 
 
 # contract: K10, R3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import psutil
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.engine import make_url
@@ -120,10 +121,8 @@ def test_a_worker_survives_an_unresponsive_server(
 
 
 def _cpu_s(pid: int) -> float:
-    from pathlib import Path
-
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / 100
+    times = psutil.Process(pid).cpu_times()
+    return times.user + times.system
 
 
 # contract: K2, C8
@@ -255,9 +254,9 @@ def test_a_database_that_is_read_only_for_a_while(
     kit.release(f"held {held}")
     kit.wait_for("end")
     wait_logged(worker, "WARNING", "'default' is failing")
-    started = len(kit.effects("start"))
+    claimed = sum(row.attempt for row in own_table.rows())  # their handlers may not have started yet
     time.sleep(0.8)
-    assert len(kit.effects("start")) == started
+    assert len(kit.effects("start")) <= claimed
     _read_only(own_database, own_table, dialect, False)
     own_table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)
     assert {row.attempt for row in own_table.rows()} == {1}

@@ -24,14 +24,14 @@ def work(ctx: Context) -> None:
     note("end", ctx)
 """
 JOB = """
-job = jobs.job(name="work", max_attempts=3, timeout=1, lease=1.2)(work)
+job = jobs.job(name="work", max_attempts=3, timeout=60)(work)
 """
 ROWS = """
 more = [Column("lease", sa.DateTime(timezone=True))] if {lease} else []
 tasks = queue("tasks", {form}, *more)
-jobs.subscribe(tasks, max_attempts=3, dead_letter=metadata.tables["dead_tasks"], timeout=1)(work)
+jobs.subscribe(tasks, max_attempts=3, dead_letter=metadata.tables["dead_tasks"], timeout=60)(work)
 """
-FORMS = {"lease": "Lease(1.2)", "row lock": "RowLock()", "advisory lock": 'AdvisoryLock("one-{id}")'}
+FORMS = {"lease": "Lease(90)", "row lock": "RowLock()", "advisory lock": 'AdvisoryLock("one-{id}")'}
 
 
 # contract: C5
@@ -59,6 +59,10 @@ def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     until = time.monotonic() + 60
     while left():
         if not worker.running:  # what a supervisor does
+            if rows is None:
+                Table(engine).end_leases()
+            elif held == "lease":
+                rows.end_leases("tasks")
             worker = kit.start()
         time.sleep(0.02)
         assert time.monotonic() < until, kit.story()

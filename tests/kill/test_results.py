@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from support.databases import Database
+import sqlalchemy as sa
+
 from support.kill import only_in_workers
+from support.story import Table
 from support.waiting import wait_until
 
 SOURCE = """
 from rowlock.worker.attempts import attempt
 
-@jobs.job(name="count", max_attempts=5, timeout=1, keep_result="1h")
+@jobs.job(name="count", max_attempts=5, timeout=60, keep_result="1h")
 async def count(ctx: Context) -> int:
     note("start", ctx)
     return ctx.attempt
@@ -27,13 +29,14 @@ def close(self, how):
 
 
 # contract: P1, L1
-def test_a_worker_that_dies_before_the_settlement_leaves_no_result(kill_kit: Any, database: Database) -> None:
-    kit = kill_kit(SOURCE, job={"lease_ms": 1_000, "poll_ms": 20})
+def test_a_worker_that_dies_before_the_settlement_leaves_no_result(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit(SOURCE, job={"poll_ms": 20})
     record = kit.module.count.enqueue().id
     first = kit.start()
     kit.wait_for("ended")
     assert kit.module.app.jobs.result(record) is None
     first.kill()
+    Table(engine).end_leases()
     for _ in range(2):
         kit.start().ready()
     wait_until(lambda: kit.module.app.jobs.get(record).state == "succeeded", 30, kit.story)

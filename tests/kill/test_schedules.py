@@ -15,7 +15,7 @@ import sqlalchemy as sa
 
 from rowlock import Cron
 from rowlock.store import schema
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import migrate
 from rowlock.store.types import Clock
 from support.databases import Database

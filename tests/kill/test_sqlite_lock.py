@@ -28,13 +28,13 @@ def locked(database: SQLite, how: str = "IMMEDIATE") -> Iterator[None]:
 
 
 SOURCE = """
-@jobs.job(name="work", max_attempts=3, timeout=9, lease=10)
+@jobs.job(name="work", max_attempts=3, timeout=60)
 async def work(ctx: Context) -> None:
     note("start", ctx)
     await ahold(f"middle {ctx.id}", ctx)
     note("end", ctx)
 
-@jobs.job(name="quick", max_attempts=1, timeout=9, lease=10)
+@jobs.job(name="quick", max_attempts=1, timeout=60)
 def quick(ctx: Context) -> None:
     note("start", ctx)
 """
@@ -96,6 +96,7 @@ def test_renewals_that_meet_a_locked_file_are_tried_again(
 
 
 # contract: C7
+@pytest.mark.alone
 def test_an_application_keeps_writing_beside_its_workers(
     kill_kit, database: SQLite, engine: sa.Engine, dialect: str
 ) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from support.kill import KillKit
+from support.kill import KillKit, Worker
 from support.waiting import wait_until
 
 SOURCE = """
@@ -33,6 +33,11 @@ def order(ctx: Context) -> list[int]:
 """
 
 
+def kill(kit: KillKit, worker: Worker) -> None:
+    wait_until(kit.module.app.workers.list)  # without a heartbeat, the next worker would wait for the lease
+    worker.kill()
+
+
 @pytest.mark.databases("postgresql", "sqlite", reason="U4: test_steps.py runs the same statements on MySQL and MariaDB")
 @pytest.mark.parametrize("executor", ["thread", pytest.param("process", marks=pytest.mark.slow)])
 def test_a_job_that_is_killed_in_a_transaction_goes_on_there(
@@ -44,8 +49,7 @@ def test_a_job_that_is_killed_in_a_transaction_goes_on_there(
     id = module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("in the transaction")
-    worker.kill()
-    worker.reap()
+    kill(kit, worker)
     kit.release("in the transaction")
     kit.start()
     wait_until(lambda: module.app.jobs.explain(id).facts.get("signal") == "go", what=kit.story)
@@ -106,7 +110,7 @@ def test_a_handler_process_publishes_continues_and_names_its_step(
 @pytest.mark.parametrize(
     ("executor", "how"), [("thread", "kill"), ("process", "exit"), ("process", "cancel"), ("process", "timeout")]
 )
-def test_a_job_compensates_after_its_only_attempt(
+def test_a_saga_whose_only_attempt_ends_compensates_only_after_a_cancel(
     kill_kit: Callable[..., KillKit], dialect: str, executor: str, how: str
 ) -> None:
     # contract: U20
@@ -143,11 +147,18 @@ def test_a_job_compensates_after_its_only_attempt(
         jobs.cancel(id)
     elif how == "kill":
         kit.wait_for("charging")
-        worker.kill()
-        worker.reap()
+        kill(kit, worker)
         kit.start()
+    if how != "cancel":
+        wait_until(lambda: jobs.get(id).state == "dead", what=kit.story)
+        assert kit.effects("refund") == []
+        jobs.cancel(id)
+    if how == "timeout":  # the killed process's call may still take effect (U26)
+        wait_until(lambda: jobs.explain(id).facts.get("interrupted"), what=kit.story)
+        assert kit.effects("refund") == []
+        jobs.replay(id)
     wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
-    assert (jobs.get(id).state, len(kit.effects("refund"))) == ("cancelled" if how == "cancel" else "dead", 1)
+    assert (jobs.get(id).state, len(kit.effects("refund"))) == ("cancelled", 1)
     assert len(kit.effects("charged")) == (how == "cancel")
 
 
@@ -158,6 +169,8 @@ def test_compensations_go_on_in_order_after_a_kill(
     # contract: U20
     kit = kill_kit(
         f"""
+        from rowlock import Signal
+
         @jobs.job(name="undo", max_attempts=3, timeout=30)
         def undo(ctx: Context, what: str) -> None:
             if what == "refund" and ctx.attempt == 1:
@@ -169,7 +182,7 @@ def test_compensations_go_on_in_order_after_a_kill(
             note("handler")
             ctx.add_compensation("release", undo.prepare("release"))
             ctx.add_compensation("refund", undo.prepare("refund"))
-            ctx.step("ship", int, "no number")
+            ctx.wait_signal("approval", Signal("approval"), timeout=0)
         """,
         beside=True,
         job={"poll_ms": 20},
@@ -177,10 +190,43 @@ def test_compensations_go_on_in_order_after_a_kill(
     jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("refunding")
-    worker.kill()
-    worker.reap()
+    kill(kit, worker)
     assert (jobs.get(id).state, kit.effects("release")) == ("pending", [])
     kit.start()
     wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
     assert [len(kit.effects(each)) for each in ("handler", "refund", "release")] == [1, 1, 1]
-    assert (jobs.get(id).state, jobs.get(id).error_class) == ("dead", "ValueError")
+    assert (jobs.get(id).state, jobs.get(id).error_class) == ("dead", "rowlock.errors.SignalTimeout")
+
+
+@pytest.mark.parametrize("executor", ["thread", "process"])
+def test_the_point_of_no_return_outlasts_a_kill_and_an_early_return(
+    kill_kit: Callable[..., KillKit], dialect: str, executor: str
+) -> None:
+    # contract: U12, U25
+    kit = kill_kit(
+        f"""
+        @jobs.job(name="refund", max_attempts=3, timeout=30)
+        def refund() -> None:
+            note("refund")
+
+        @jobs.job(name="order", max_attempts=3, timeout=30, executor={executor!r})
+        def order(ctx: Context) -> None:
+            if ctx.attempt == 1:
+                ctx.add_compensation("refund", refund.prepare())
+                ctx.point_of_no_return()
+                ctx.step("ship", hold, "shipping", ctx)
+        """,
+        beside=True,
+        job={"poll_ms": 20},
+    )
+    jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
+    worker = kit.start()
+    kit.wait_for("shipping")
+    kill(kit, worker)
+    assert jobs.cancel(job="order").refused == 1
+    kit.start()
+    wait_until(lambda: jobs.get(id).error_class == "rowlock.errors.StepError", what=kit.story)
+    kit.release("shipping")
+    jobs.replay(id)
+    wait_until(lambda: jobs.get(id).state == "succeeded", what=kit.story)
+    assert kit.effects("refund") == []

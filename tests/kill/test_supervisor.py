@@ -24,6 +24,10 @@ async def work(ctx: Context) -> None:
     await ahold("middle", ctx)
     note("end", ctx)
 """
+UNTIL_THE_SHUTDOWN = f"""{WORK}
+    while not ctx.stopping:
+        await asyncio.sleep(0.01)
+"""
 JOB = {"workers": 1, "poll_ms": 50}
 VIDEOS = f"""{TABLES}
 videos = queue("videos", AdvisoryLock("one"))
@@ -33,9 +37,9 @@ def cut(ctx: Context) -> None: ...
 """
 
 
-def busy(kill_kit: Any, jobs: int) -> tuple[Any, Any, list[Effect]]:
+def busy(kill_kit: Any, jobs: int, source: str = WORK) -> tuple[Any, Any, list[Effect]]:
     """A program with so many jobs, and two processes that have begun one each."""
-    kit = kill_kit(WORK, job=JOB)
+    kit = kill_kit(source, job=JOB)
     kit.module.work.enqueue_many([None] * jobs)
     supervisor = kit.start("--processes", "2")
     return kit, supervisor, kit.wait_for("middle", 2)
@@ -58,9 +62,8 @@ def test_jobs_of_a_dead_process_rerun_immediately(kill_kit, engine: sa.Engine) -
 
 # contract: K1, M6
 def test_without_its_supervisor_a_process_finishes_its_work_and_ends(kill_kit, engine: sa.Engine) -> None:
-    kit, supervisor, begun = busy(kill_kit, 4)
+    kit, supervisor, begun = busy(kill_kit, 4, UNTIL_THE_SHUTDOWN)
     supervisor.kill()
-    Table(engine).wait(lambda rows: [row.state for row in rows].count("pending") == 2)
     kit.release("middle")
     wait_until(lambda: all(is_gone(each.pid) for each in begun), 40, kit.story)
     assert Table(engine).states() == {"succeeded": 2, "pending": 2}
@@ -69,7 +72,7 @@ def test_without_its_supervisor_a_process_finishes_its_work_and_ends(kill_kit, e
 # contract: K1, M6
 @all_on_sqlite("how", ["SIGTERM", "Ctrl+C"])
 def test_a_signal_drains_all_processes(kill_kit, engine: sa.Engine, how: str, dialect: str) -> None:
-    kit, supervisor, _ = busy(kill_kit, 4)
+    kit, supervisor, _ = busy(kill_kit, 4, UNTIL_THE_SHUTDOWN)
     if how == "Ctrl+C":  # it reaches each process of the terminal
         os.killpg(supervisor.pid, signal.SIGINT)
     else:
@@ -122,8 +125,7 @@ async def work(ctx: Context) -> None:
 
 # contract: M6
 def test_a_signal_during_startup_ends_the_supervisor(kill_kit, engine: sa.Engine) -> None:
-    slow = "\nnote('importing', None)\ntime.sleep(2)\n"
-    kit = kill_kit(WORK, after=slow)
+    kit = kill_kit(WORK, after="hold('importing')")
     supervisor = kit.run("run", f"{kit.name}:app", "--processes", "3")
     [begun] = kit.wait_for("importing")
     supervisor.term()

@@ -109,7 +109,7 @@ def status(port: int, path: str) -> int | None:
 def test_web_requests_can_enqueue(app: App, database: Database, engine: sa.Engine, tmp_path: Path, server: str) -> None:
     # contract: E8 E2 K4
     if server.startswith("uwsgi") and os.environ.get("CI") != "true" and not importlib.util.find_spec("pyuwsgi"):
-        pytest.skip("uWSGI isn't installed; it is in the extra dev-compiled")
+        pytest.skip("uWSGI isn't installed; run `make venv-compiled`")
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "green.py").write_text(EVENTLET)
     port, log, paths = free_port(), tmp_path / "log", [f"/{n}" for n in range(12)]

@@ -25,7 +25,7 @@ from mutants.apply import ROOT, mutate
 from mutants.catalogue import EVERY, MUTANTS, Mutant
 
 LONGEST_S = 300
-COPIED = ("src", "tests", "docs", "pyproject.toml", "README.md")
+COPIED = ("src", "tests", "docs", "mkdocs.yml", "pyproject.toml", "README.md")
 
 
 def main(words: list[str]) -> int:

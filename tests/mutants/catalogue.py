@@ -18,6 +18,7 @@ MARIADB = f"{STORE}/dialects/mysql/mariadb.py"
 LITE = f"{STORE}/dialects/sqlite/queries.py"
 SQLITE = f"{STORE}/dialects/sqlite/dialect.py"
 SHARED = f"{STORE}/dialects/claim_queries.py"
+TRANSITIONS = f"{STORE}/jobs/transitions.py"
 BATCHES = f"{FEATURES}/batches/sql.py"
 CELERY = "src/rowlock/celery"
 EVERY = ("sqlite", "postgresql", "mariadb")
@@ -27,6 +28,7 @@ RACES = ("tests/races/test_lease_races.py",)
 CLAIM = ("tests/contract/test_claim.py", "tests/races/test_lease_races.py")
 ENQUEUE = ("tests/contract/test_enqueue.py", "tests/races/test_enqueue_races.py")
 LIMITS = ("tests/contract/test_locks.py", "tests/races/test_limit_races.py")
+MODEL = ("tests/contract/test_model.py",)
 BATCH = ("tests/contract/test_batches.py",)
 DEBOUNCE = ("tests/contract/test_debounce.py",)
 SCHEDULES = ("tests/contract/test_run_time_schedules.py", "tests/races/test_schedule_races.py")
@@ -198,7 +200,7 @@ MUTANTS: list[Mutant] = [
         "rescue: the token stays",
         EVERY,
         LEASE,
-        (Change(_RESCUE, ", token = NULL", ""),),
+        (Change(TRANSITIONS, "THEN NULL ELSE token END", "THEN token ELSE token END"),),
     ),
     Mutant(
         "fail_exhausted: the attempts are not looked at again",
@@ -256,13 +258,13 @@ MUTANTS: list[Mutant] = [
         "enqueue: an ended record answers for its key",
         ("sqlite",),
         ENQUEUE,
-        (Change(f"{STORE}/dialects/sqlite/enqueue.py", " AND state IN ('pending', 'running') AND key", " AND key"),),
+        (Change(f"{STORE}/dialects/sqlite/enqueue.py", " AND {HOLDS_KEY} AND key", " AND key"),),
     ),
     Mutant(
         "enqueue: an ended record answers for its key",
         ("postgresql",),
         ENQUEUE,
-        (Change(PG, "t.key = k.key AND t.state IN ('pending', 'running') AND", "t.key = k.key AND"),),
+        (Change(PG, "t.key = k.key AND {HOLDS_KEY} AND", "t.key = k.key AND"),),
     ),
     Mutant(
         "enqueue: a running record does not answer for its key",
@@ -271,7 +273,7 @@ MUTANTS: list[Mutant] = [
         (
             Change(
                 PG,
-                "t.key = k.key AND t.state IN ('pending', 'running') AND",
+                "t.key = k.key AND {HOLDS_KEY} AND",
                 "t.key = k.key AND t.state = 'pending' AND",
             ),
         ),
@@ -284,12 +286,12 @@ MUTANTS: list[Mutant] = [
             Change(f"{STORE}/schema.py", 'mysql="active_key DESC",\n        unique=True', 'mysql="active_key"'),
             Change(
                 PG,
-                "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING",
+                "    ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING",
                 "    ON CONFLICT DO NOTHING",
             ),
             Change(
                 LITE,
-                "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING",
+                "    ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING",
                 "    ON CONFLICT DO NOTHING",
             ),
         ),
@@ -304,7 +306,28 @@ MUTANTS: list[Mutant] = [
         "cancel: work that completed is cancelled",
         EVERY,
         CANCEL,
-        (Change(_SETTLE, "(s.state is State.SUCCEEDED and may_end)", "False"),),
+        (Change(_SETTLE, "(s.state is State.SUCCEEDED and not saga)", "False"),),
+    ),
+    Mutant(
+        "saga: a stopped one frees its key", ("sqlite",), MODEL, (Change(f"{STORE}/types.py", " OR {IS_SAGA})", ")"),)
+    ),
+    Mutant(
+        "saga: a cancel ignores the point of no return",
+        ("sqlite",),
+        MODEL,
+        (Change(_SETTLE, "if saga == Compensation.PAST_POINT:", "if False:"),),
+    ),
+    Mutant(
+        "saga: it compensates beside its handler",
+        ("sqlite",),
+        MODEL,
+        (Change(_SETTLE, "if saga and s.abandoned:", "if False:"),),
+    ),
+    Mutant(
+        "transition: its condition is left out",
+        ("sqlite",),
+        MODEL,
+        (Change(TRANSITIONS, "{update} AND {self.condition}", "{update}"),),
     ),
     Mutant(
         "cancel: what is held is carried out",
@@ -355,7 +378,7 @@ MUTANTS: list[Mutant] = [
         "debounce: the job doesn't wait for a worker's merge",
         ("postgresql",),
         DEBOUNCE,
-        (Change(f"{FEATURES}/debounce/sql.py", "    if ids:\n        change", "    if False:\n        change"),),
+        (Change(f"{FEATURES}/debounce/sql.py", "DEBOUNCE.apply(conn, db, part,", "DEBOUNCE.apply(conn, db, [],"),),
     ),
     Mutant(
         "debounce: a started job takes new arguments",
@@ -367,7 +390,7 @@ MUTANTS: list[Mutant] = [
         "debounce: a visible job changes its lock",
         ("sqlite",),
         DEBOUNCE,
-        (Change(f"{FEATURES}/debounce/merge.py", "job.hold == sql.HIDDEN or stored", "True or stored"),),
+        (Change(f"{FEATURES}/debounce/merge.py", "job.hold == Hold.DEBOUNCE or stored", "True or stored"),),
     ),
     Mutant(
         "debounce: the order of commits is ignored",

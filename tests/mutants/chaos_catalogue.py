@@ -25,6 +25,14 @@ BUGS: list[Mutant] = [
         ),
     ),
     bug(
+        "worker: holds the GIL for longer than a lease",
+        Change(
+            "src/rowlock/worker/claim/slots.py",
+            'fault_points.hit("claimed")',
+            "__import__('ctypes').PyDLL(None).sleep(4 * any(r.id in (150, 200) and r.attempt == 1 for r in records))",
+        ),
+    ),
+    bug(
         "settle: reports a tenth of the successes without writing them",
         Change(
             f"{STORE}/jobs/settle.py",
@@ -129,7 +137,7 @@ BUGS: list[Mutant] = [
     ),
     bug(
         "snooze: uses up an attempt",
-        Change("src/rowlock/model/settlement.py", "whole_ms(delay), refund=True", "whole_ms(delay)"),
+        Change("src/rowlock/model/settlement.py", "hold=hold, refund=True", "hold=hold"),
     ),
     bug(
         "backoff: the pause doesn't double",
@@ -234,7 +242,7 @@ BUGS: list[Mutant] = [
     bug(
         "direct: a statement is sent again after its connection broke",
         Change(
-            f"{STORE}/direct.py",
+            f"{STORE}/connections/driver/direct.py",
             "        _raise(conn, error, query.sql, cursor)\n",
             "        try:\n"
             "            _raise(conn, error, query.sql, cursor)\n"
@@ -338,7 +346,7 @@ BUGS += [
     ),
     bug(
         "replay: the attempts aren't reset",
-        Change(f"{STORE}/admin/replay.py", '"attempt = 0, handed_back = 0, ', '"handed_back = 0, '),
+        Change(f"{STORE}/jobs/transitions.py", '_AGAIN = f"{_FRESH}, ', '_AGAIN = f"expires_at = NULL, '),
     ),
     bug(
         "queue table: the delay of a retry isn't written",
@@ -408,16 +416,25 @@ BUGS += [
     bug(
         "saga: a cancel of a running saga ends it",
         Change(
-            f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up]", "if s.gives_up and s.state is State.DEAD]"
+            f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up or s.abandoned]", "if s.state is State.DEAD]"
         ),
+        Change(f"{STORE}/schema.py", " AND state <> 'cancelled'", ""),
     ),
     bug(
         "saga: compensations don't wait for the children",
         Change(f"{FEATURES}/steps/compensator.py", "has_stopped &= page.has_stopped", "pass"),
     ),
     bug(
+        "saga: any failed step compensates",
+        Change(f"{FEATURES}/steps/runner.py", "if error.is_decision:", "if True:"),
+    ),
+    bug(
+        "saga: the point of no return refuses no cancel",
+        Change(f"{FEATURES}/steps/sql.py", "transitions.PASS_POINT.apply(conn, db, [record.id])", "pass"),
+    ),
+    bug(
         "saga: a renamed step runs again",
-        Change(f"{FEATURES}/steps/journal.py", "            self.check_order(name, kind)\n", ""),
+        Change(f"{FEATURES}/steps/journal.py", "        self.check_order(name, kind)\n", ""),
     ),
     bug(
         "queue table: a row loses its last attempt",

@@ -9,10 +9,12 @@ import sys
 import traceback
 from contextlib import ExitStack
 
-from sqlalchemy import make_url
+from sqlalchemy import NullPool, create_engine, make_url
 
+from rowlock.store import schema
 from support.django_site import database_entry
 from support.proxy import Proxy
+from support.urls import sync_url
 
 
 def main(cleanup: ExitStack) -> None:
@@ -37,11 +39,11 @@ def main(cleanup: ExitStack) -> None:
         scenario = kit.SCENARIOS[name.strip()]
         if scenario.own_worker:
             stop_processes()
-        (program.FOLDER / "notes").write_text("")
         try:
             program.celery.control.purge()
             if not kit.running:
-                drop_received_tasks(program)
+                forget_killed_workers(program)
+            (program.FOLDER / "notes").write_text("")
             if not (scenario.own_worker or kit.running):
                 kit.start_worker()
             seen = scenario.run()
@@ -56,11 +58,14 @@ def main(cleanup: ExitStack) -> None:
         print(json.dumps({"seen": seen, "expected": expected, "logs": logs}, default=repr), file=answers, flush=True)
 
 
-def drop_received_tasks(program) -> None:
-    """Keep the next worker from getting the tasks that a killed one had received."""
-    if program.app:
-        program.app.jobs.cancel(state="running")
-    elif not program.IS_ROWLOCK:
+def forget_killed_workers(program) -> None:
+    """Delete what earlier workers have left. After a cancel, their jobs could still be running for a lease."""
+    if program.IS_ROWLOCK:
+        with create_engine(sync_url(make_url(program.DATABASE_URL)), poolclass=NullPool).connect() as connection:
+            for table in (schema.cancel, schema.attempt, schema.job, schema.worker):
+                connection.execute(table.delete())
+                connection.commit()
+    else:
         with program.celery.connection_for_write() as connection:
             channel = connection.default_channel
             channel.client.delete(channel.unacked_key, channel.unacked_index_key)

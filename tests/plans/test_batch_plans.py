@@ -35,7 +35,11 @@ def test_a_poll_reads_only_the_jobs_of_open_batches(table: JobTable, engine: sa.
     records = table.add(MANY)
     table.db.run(add, [(Batch(batch), record) for record in records])
     with engine.begin() as connection:
-        connection.execute(schema.job.update().where(schema.job.c.id > records[-20]).values(state="succeeded"))
+        connection.execute(
+            schema.job.update()
+            .where(schema.job.c.id > records[-20])
+            .values(state="succeeded", finished_at=schema.job.c.run_at)
+        )
 
     def steps(conn: sa.Connection, db: object) -> None:
         for act in (end_batches, end_batches, lambda conn, db: keep_open(conn, db, [batch])):

@@ -13,7 +13,7 @@ from rowlock.model.suspects import Admit
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import LIMITED, JobVersion
 from support.databases import Database
 from support.jobtable import NOON, JobTable, statements

@@ -11,7 +11,7 @@ from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
 from rowlock.features.expiry import sql as expiry
 from rowlock.store import schema
-from rowlock.store.db import database_now
+from rowlock.store.sql_context import database_now
 from support.plans import measure
 
 WAITING = 1_000

@@ -10,7 +10,7 @@ from rowlock import App, Retry
 from rowlock.features.queue_tables.sql import candidates
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Returned
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
 from support.live import Live

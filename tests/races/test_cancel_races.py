@@ -14,23 +14,22 @@ from sqlalchemy.orm import Session
 
 from rowlock import State
 from rowlock.model.settlement import ErrorCategory, Settlement
-from rowlock.store import operation
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
 from rowlock.store.admin.replay import Replay
-from rowlock.store.database import Database as Store
+from rowlock.store.connections import operation
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.cancel_requests import apply_cancels, cancel_requested
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
 from support.jobtable import JobTable
-from support.races import Blocker, in_background, wait_for_waiters
-from support.waiting import in_threads, wait_until
+from support.races import Blocker
+from support.waiting import in_threads
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O4: SQLite has one writer and no row locks")
 WAYS = pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls back"])
-SHORT = timedelta(milliseconds=300)
 
 
 @pytest.fixture
@@ -93,7 +92,7 @@ def test_maintenance_applies_a_cancel_if_no_claim_does(jobs: JobTable, database:
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=id_)
         if how == "changes it":
-            blocker.execute("UPDATE rowlock_job SET state = 'succeeded' WHERE id = :id", id=id_)
+            blocker.execute("UPDATE rowlock_job SET state = 'succeeded', finished_at = run_at WHERE id = :id", id=id_)
         assert cancel(jobs, id_) is State.RUNNING
         until = jobs.now()
         blocker.rollback() if how == "rolls back" else blocker.commit()
@@ -110,20 +109,16 @@ def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
     jobs: JobTable, database: Database, how: str
 ) -> None:
     # contract: O4, L1, L2
-    [hold] = jobs.running(lease=SHORT)
+    [hold] = jobs.running(lease=timedelta(seconds=-1))
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=hold.id)
         if how == "changes it":
             blocker.execute("UPDATE rowlock_job SET headers = '{}' WHERE id = :id", id=hold.id)
         assert cancel(jobs, hold.id) is State.RUNNING
-        mine = settlement(hold, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
-        late = in_background(lambda: jobs.db.run(settle_one, mine))
-        wait_for_waiters(database)
-        until = jobs.row(hold.id).lease_expires_at
-        wait_until(lambda: jobs.now() > until)
         assert carried(jobs) == []
         blocker.rollback() if how == "rolls back" else blocker.commit()
-        assert late.result(10) is SettleResult.LOST  # the clock is read after the wait
+    late = settlement(hold, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
+    assert jobs.db.run(settle_one, late) is SettleResult.LOST
     before = jobs.now()
     assert carried(jobs) == [hold.id]
     row = jobs.row(hold.id)
@@ -220,7 +215,9 @@ def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: D
     jobs.change(hold.id, state="dead", lease_expires_at=None, error_category="failed")
     with Blocker(database) as blocker:  # a replay in an open transaction
         blocker.lock_row("rowlock_job", id=hold.id)
-        blocker.execute("UPDATE rowlock_job SET state = 'pending', attempt = 0 WHERE id = :id", id=hold.id)
+        blocker.execute(
+            "UPDATE rowlock_job SET state = 'pending', finished_at = NULL, attempt = 0 WHERE id = :id", id=hold.id
+        )
         assert carried(jobs) == []
         assert list(jobs.cancels()) == [hold.id]  # it could not see the record, so it keeps the cancel
         blocker.execute("DELETE FROM rowlock_cancel WHERE id = :id", id=hold.id)

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from rowlock import App, Context, Enqueued, JobGroup, State
 from rowlock.store import payload_schemas, schema
 from support.databases import Database
+from support.races import patient
 from support.waiting import barrier, in_threads, wait_until
 
 AppFactory = Callable[..., App]
@@ -23,8 +24,8 @@ SERVERS = pytest.mark.databases(
 
 
 @pytest.fixture
-def app(app_factory: AppFactory) -> App:
-    return app_factory()
+def app(app_factory: AppFactory, database: Database) -> App:
+    return app_factory(settings=patient(database))
 
 
 @pytest.fixture
@@ -171,7 +172,7 @@ def test_a_snapshot_older_than_its_success_still_finds_it(app: App, charge: Any,
         caller.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one()
         first = charge.using(key="k").enqueue()
         with engine.begin() as other:
-            other.execute(schema.job.update().values(state="succeeded"))
+            other.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.run_at))
         for _ in range(2):
             answers = [
                 charge.using(caller, key="k").enqueue(),
@@ -198,7 +199,7 @@ def test_concurrent_enqueues_after_a_success_are_all_duplicates(app: App, charge
     # contract: E5
     first = charge.using(key="k").enqueue()
     with engine.begin() as conn:
-        conn.execute(schema.job.update().values(state="succeeded"))
+        conn.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.run_at))
     start = barrier(8)
 
     def enqueue() -> Enqueued:
@@ -234,7 +235,7 @@ def test_while_a_worker_finishes_them_each_key_has_one_record(
     def charge(ctx: Context) -> None:
         ran.append(ctx.id)
 
-    app = app_factory(jobs, settings={"database": {"default": {"url": database.url}}, "job": {"poll_ms": 1}})
+    app = app_factory(jobs, settings=patient(database, poll_ms=1))
     with app.worker_thread():
         for number in range(15):
             start = barrier(4)

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.settlement import Settlement, State
-from rowlock.store.database import Database as Store
+from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.renew import renew, renew_one
 from rowlock.store.jobs.rescue import rescue
@@ -44,6 +44,11 @@ def renewing(jobs: JobTable, hold: LeaseRef) -> bool:
 def settling(jobs: JobTable, hold: LeaseRef) -> bool:
     verdict = jobs.db.run(settle_one, Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded"))
     return {SettleResult.SETTLED: True, SettleResult.LOST: False}[verdict]
+
+
+def cancelling(jobs: JobTable, hold: LeaseRef) -> bool:
+    one = Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
+    return {SettleResult.SETTLED: True, SettleResult.LOST: False}[jobs.db.run(settle_one, one)]
 
 
 def settling_with_others(jobs: JobTable, hold: LeaseRef) -> bool:
@@ -103,6 +108,7 @@ class ShortWait(Wait):
     [
         *itertools.product([renewing, settling], ["changes it", "only locks it", "rolls back"]),
         (settling_with_others, "only locks it"),
+        (cancelling, "only locks it"),
     ],
 )
 @pytest.mark.foundation("The clock is read after the lock")
@@ -180,7 +186,9 @@ def test_a_lease_renewed_during_the_lock_wait_stays_valid(
 
 
 @pytest.mark.parametrize("act", ACTS)
-@pytest.mark.parametrize("change", ["token = 'new'", "state = 'succeeded'", "state = 'pending', token = NULL"])
+@pytest.mark.parametrize(
+    "change", ["token = 'new'", "state = 'succeeded', finished_at = run_at", "state = 'pending', token = NULL"]
+)
 def test_a_holder_that_lost_the_job_while_waiting_changes_nothing(
     jobs: JobTable, database: Database, act: Callable[[JobTable, LeaseRef], bool], change: str
 ) -> None:

@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import leases, limited
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import LIMITED, Claimed
 from support import busy
 from support.databases import Database
@@ -20,7 +20,7 @@ from support.jobtable import JobTable
 from support.races import in_background, wait_for_waiters
 from support.waiting import BOUND
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.core, pytest.mark.usefixtures("unhurried_claims")]
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from rowlock.store.types import SettleResult
 from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable
-from support.races import Blocker, in_background, wait_for_waiters
-from support.waiting import barrier, in_threads
+from support.races import Blocker, in_background, patient, wait_for_waiters
+from support.waiting import BOUND, barrier, in_threads, wait_until
 
 jobs = JobGroup()
 
@@ -28,8 +28,8 @@ def a() -> None:
 
 
 @pytest.fixture
-def app(app_factory: Callable[..., App]) -> App:
-    return app_factory(jobs)
+def app(app_factory: Callable[..., App], database: Database) -> App:
+    return app_factory(jobs, settings=patient(database))
 
 
 def test_concurrent_replays_change_each_job_once(app: App, table: JobTable) -> None:  # contract: O2, O6
@@ -164,33 +164,22 @@ def test_a_late_settlement_changes_no_replayed_record(app: App, table: JobTable)
 
 
 def test_no_claim_that_begins_after_a_pause_takes_anything(app: App, table: JobTable) -> None:  # contract: O5
-    table.add(2_000)
-    paused, stop = threading.Event(), threading.Event()
+    table.add(300)
+    paused = threading.Event()
     before: list[int] = []
-    after: list[int] = []
 
     def claims() -> None:
         db = table.another()
-        while not stop.is_set():
-            begins_after = paused.is_set()
-            records = table.claim(3, db=db)
-            (after if begins_after else before).extend(record.id for record in records)
-            if begins_after and not records:
-                return
+        while not paused.is_set() and (records := table.claim(3, db=db)):
+            before.extend(record.id for record in records)
+        assert paused.wait(BOUND)
+        assert table.claim(3, db=db) == []
 
-    workers = [threading.Thread(target=claims) for _ in range(3)]
-    for worker in workers:
-        worker.start()
-    try:
-        while not before:
-            assert any(worker.is_alive() for worker in workers)
+    def pause() -> None:
+        wait_until(lambda: before)
         app.queues.pause("default")
+        table.add(30)  # the claims may have taken all the others
         paused.set()
-        for worker in workers:
-            worker.join(20)
-    finally:
-        stop.set()
-    assert after == []
-    assert len(before) < 2_000
-    running = [row.id for row in table.rows() if row.state == "running"]
-    assert sorted(before) == running
+
+    in_threads(pause, claims, claims, claims)
+    assert sorted(before) == [row.id for row in table.rows() if row.state == "running"]

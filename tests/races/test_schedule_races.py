@@ -15,7 +15,7 @@ from rowlock import App
 from rowlock.features.schedules import changes, sql
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.schedule import schedule_of
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.races import in_background, wait_for_waiters

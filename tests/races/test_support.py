@@ -54,7 +54,7 @@ def test_a_blocker_forces_the_order_of_two_sessions(
     assert word(rows) == expected
 
 
-def test_threads_start_together_and_failures_arrive(database: Database) -> None:
+def test_threads_start_together_and_failures_arrive() -> None:
     assert in_threads(lambda: 1, lambda: 2) == [1, 2]
     with pytest.raises(ZeroDivisionError):
         in_threads(lambda: 1, lambda: 1 // 0)
@@ -99,6 +99,19 @@ def test_a_commit_can_arrive_though_its_answer_never_does(rows: sa.Engine, datab
             proxy.mode("reset")
         assert isinstance(lost.exception(10), sa.exc.DBAPIError)
         engine.dispose()
+
+
+@SERVERS
+def test_a_full_proxy_refuses_logins_as_the_server_does(database: Database) -> None:
+    with Proxy(database.parsed) as proxy:
+        engine = sa.create_engine(sync_url(proxy.url), pool_size=1)
+        assert one(engine) == 1
+        proxy.mode("full")
+        assert one(engine) == 1
+        engine.dispose()
+        with pytest.raises(sa.exc.OperationalError, match=r"(?i)too many"):
+            one(engine)
+        assert proxy.logins == 2
 
 
 @SERVERS

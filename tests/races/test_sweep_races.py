@@ -12,7 +12,7 @@ from rowlock.features.retention import sql as sweep
 from rowlock.features.retention import sweep_lease
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.retention.tables import SweptTable
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker, in_background, wait_for_waiters
@@ -65,7 +65,7 @@ def test_a_row_that_somebody_holds_is_skipped_and_waited_for_by_nobody(table: Jo
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=ids[2])
         assert remove(table.db, page.keys, turn_of(table))() == 4
-        blocker.execute("UPDATE rowlock_job SET state = 'pending' WHERE id = :id", id=ids[2])
+        blocker.execute("UPDATE rowlock_job SET state = 'pending', finished_at = NULL WHERE id = :id", id=ids[2])
         blocker.commit()
     assert [row.id for row in table.rows() if row.state != "dead"] == [ids[2]]
 
@@ -79,7 +79,7 @@ def test_a_replay_that_holds_the_file_is_seen_by_the_deletion_that_waited_for_it
     page = table.db.run(sweep.find_due, subject(table.db), 0, None)
     taken = turn_of(table)
     with Blocker(database) as blocker:
-        blocker.execute("UPDATE rowlock_job SET state = 'pending' WHERE id = :id", id=first)
+        blocker.execute("UPDATE rowlock_job SET state = 'pending', finished_at = NULL WHERE id = :id", id=first)
         late = in_background(remove(table.db, page.keys, taken))
         wait_for_waiters(database)
         blocker.commit()

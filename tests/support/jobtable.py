@@ -18,7 +18,7 @@ import sqlalchemy as sa
 
 from rowlock.features.installed import FEATURES
 from rowlock.store import schema
-from rowlock.store.database import Database as Store
+from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.claim import claim, peek
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.migrations import migrate
@@ -43,6 +43,13 @@ class MovedClock:
     def move(self, **parts: float) -> datetime:
         self.time += timedelta(**parts)
         return self.time
+
+
+def with_end(columns: dict[str, Any], at: Any = schema.job.c.created_at) -> dict[str, Any]:
+    """Add the `finished_at` that the state in these columns needs, unless they have one."""
+    if "state" not in columns:
+        return columns
+    return {"finished_at": None if columns["state"] in ("pending", "running") else at, **columns}
 
 
 class JobTable:
@@ -96,13 +103,15 @@ class JobTable:
         with self.db.engine().connect() as connection, self.db.transaction(connection):
             last = connection.execute(sa.select(sa.func.coalesce(sa.func.max(schema.job.c.id), 0))).scalar_one()
             for start in range(0, len(rows), 500):
-                connection.execute(schema.job.insert(), list(rows[start : start + 500]))
+                connection.execute(
+                    schema.job.insert(), [with_end(row, row.get("created_at")) for row in rows[start : start + 500]]
+                )
             ids = connection.execute(sa.select(schema.job.c.id).where(schema.job.c.id > last).order_by(schema.job.c.id))
             return list(ids.scalars())
 
     def dead(self, number: int = 1, **columns: Any) -> list[int]:
         """Insert jobs that have just died."""
-        return self.add(number, **{"state": "dead", "error_category": "failed", "finished_at": self.now(), **columns})
+        return self.add(number, **with_end({"state": "dead", "error_category": "failed", **columns}, self.now()))
 
     def running(self, number: int = 1, *, lease: timedelta = timedelta(minutes=1), **columns: Any) -> list[LeaseRef]:
         """Insert running jobs whose leases expire `lease` from now."""
@@ -116,7 +125,7 @@ class JobTable:
 
     def change(self, id_: int, **columns: Any) -> None:
         with self.db.engine().connect() as connection:
-            connection.execute(schema.job.update().where(schema.job.c.id == id_).values(**columns))
+            connection.execute(schema.job.update().where(schema.job.c.id == id_).values(with_end(columns)))
 
     def row(self, id_: int) -> sa.Row[Any]:
         return self.rows([id_])[0]

@@ -26,6 +26,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import psutil
 import pytest
 
 from rowlock.worker.handler_processes.guard import kill_tree
@@ -66,8 +67,8 @@ app.include(jobs)
 def is_gone(pid: int) -> bool:
     """Whether a process has ended. One that nobody has waited for is a zombie."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[0] == "Z"
-    except OSError:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return True
 
 

@@ -37,3 +37,8 @@ class Rows:
     def ids(self, table: str) -> list[int]:
         with self.engine.connect() as connection:
             return list(connection.scalars(sa.select(self.metadata.tables[table].c.id).order_by("id")))
+
+    def end_leases(self, name: str) -> None:
+        """Let the leases of a killed worker run out."""
+        with self.engine.begin() as connection:
+            connection.exec_driver_sql(f"UPDATE {name} SET lease = '2020-01-01 00:00:00' WHERE lease IS NOT NULL")

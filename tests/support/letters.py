@@ -39,6 +39,7 @@ def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:
         "payload": '{"letter":{"to":"a"}}',
         "attempt": 3,
         "max_attempts": 3,
+        "timeout_ms": 5_000,
         "error_class": "builtins.TimeoutError",
         "error_summary": "x",
         "run_at": now - timedelta(days=1),

@@ -24,6 +24,7 @@ from rowlock.store.admin.records import JobRecord
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.monitoring.events import Event
 from support.databases import Database
+from support.jobtable import with_end
 from support.waiting import BOUND, wait_until_async
 
 ENDED = frozenset({"succeeded", "dead", "blocked", "cancelled"})
@@ -109,7 +110,7 @@ class Live:
     def change(self, which: Enqueued | int, **columns: Any) -> None:
         id_ = which if isinstance(which, int) else which.id
         with self.store.engine().connect() as connection:
-            connection.execute(schema.job.update().where(schema.job.c.id == id_).values(**columns))
+            connection.execute(schema.job.update().where(schema.job.c.id == id_).values(with_end(columns)))
 
     async def until(
         self, which: Enqueued | int, fact: Callable[[JobRecord], object], timeout: float = BOUND

@@ -1,4 +1,4 @@
-"""A local server that answers like the APIs of OpenAI and Anthropic."""
+"""A local server that answers like the APIs of OpenAI, Anthropic and Gemini."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.server.requests.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
         reply = self.server.replies.pop(0) if self.server.replies else 400
-        self.send_response(reply if isinstance(reply, int) else 200)
+        self.send_response_only(reply if isinstance(reply, int) else 200)  # no date, because a reply can keep headers
         self.send_header("Content-Type", "application/json")
         self.send_header("X-Request-Id", "request 1")
         self.end_headers()
@@ -69,3 +69,10 @@ def message(text: str, *blocks: dict[str, Any]) -> dict[str, Any]:
     """Return a message of Anthropic's API."""
     content, usage = [{"type": "text", "text": text}, *blocks], {"input_tokens": 1, "output_tokens": 2}
     return {"id": "m", "type": "message", "role": "assistant", "model": "m", "content": content, "usage": usage}
+
+
+def candidates(text: str, *parts: dict[str, Any], finish_reason: str = "STOP") -> dict[str, Any]:
+    """Return a reply of Gemini's API."""
+    content = {"role": "model", "parts": [{"text": text, "thoughtSignature": "/+8A"}, *parts]}
+    usage = {"totalTokenCount": 3, "promptTokensDetails": [{"modality": "TEXT", "tokenCount": 1}]}
+    return {"candidates": [{"content": content, "finishReason": finish_reason}], "usageMetadata": usage}

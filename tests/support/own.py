@@ -229,6 +229,7 @@ class OwnPostgres(OwnServer):
             "fsync=off",
             "full_page_writes=off",
             "max_connections=200",
+            "max_prepared_transactions=2",
             "listen_addresses=127.0.0.1",
             f"unix_socket_directories={self.folder}",
         ]

@@ -9,6 +9,7 @@ of ```console and ```shell go to bash and must end with 0. A comment before a bl
     <!-- docs: exit CODE -->         the commands end with this code
     <!-- docs: until TEXT -->        the command runs until it prints this, gets SIGTERM, and must then end with 0
     <!-- docs: raises NAME -->       the block ends with this exception
+    <!-- docs: output worker -->     in the tutorial, the running worker prints these lines; see kill/test_tutorial.py
 
 Readers don't see these comments. So a file's name is also in the first line of its block, or for JSON in the text.
 """
@@ -35,7 +36,7 @@ from support.waiting import wait_until
 from support.zygote import ZYGOTE, Forked
 
 _FENCE = re.compile(r"^(?P<indent> *)(?P<fence>`{3,}|~{3,})(?P<language>[\w+-]*)")
-_MARKER = re.compile(r"^\s*<!-- docs: (?P<verb>skip|file|append|exit|until|raises) (?P<rest>.+?) *-->\s*$")
+_MARKER = re.compile(r"^\s*<!-- docs: (?P<verb>skip|file|append|exit|until|raises|output) (?P<rest>.+?) *-->\s*$")
 _RUN = ("python", "console", "shell")
 BOUND = 60  # seconds for one command
 
@@ -51,6 +52,15 @@ class Block:
     line: int  # of the first line of code, from 1
     verb: str | None = None
     rest: str = ""
+
+    def save(self, folder: Path) -> None:
+        """Write a `file` block, or add an `append` block without its first line, which only names the file."""
+        path = folder / self.rest
+        path.parent.mkdir(parents=True, exist_ok=True)
+        code = self.code
+        if self.verb == "append":
+            code = path.read_text(encoding="utf-8") + "\n\n" + code.partition("\n")[2]
+        path.write_text(code, encoding="utf-8")
 
 
 def blocks(text: str) -> Iterator[Block]:
@@ -76,6 +86,12 @@ def blocks(text: str) -> Iterator[Block]:
             if "<!-- docs:" in line:
                 raise BadPage(f"line {number}: not a marker that is known: {line.strip()}")
             marker = None
+
+
+def tutorial(root: Path) -> list[Path]:
+    """Return the tutorial's chapters in the order of the menu."""
+    menu = (root / "mkdocs.yml").read_text(encoding="utf-8")
+    return [root / "docs" / name for name in re.findall(r"tutorial/\S+", menu)]
 
 
 def commands(code: str) -> list[str]:
@@ -111,9 +127,7 @@ class Page:
                 if block.verb == "skip":
                     print(f"{where}: skipped: {block.rest}")
                 elif block.verb in ("file", "append"):
-                    Path(block.rest).parent.mkdir(parents=True, exist_ok=True)
-                    with Path(block.rest).open("w" if block.verb == "file" else "a", encoding="utf-8") as file:
-                        file.write(block.code)
+                    block.save(Path.cwd())
                     importlib.invalidate_caches()  # or an import within the same moment doesn't see the new file
                 elif block.language == "python":
                     self._python(block, where, runner)

@@ -1,4 +1,4 @@
-"""Take the pictures of the dashboard that README.md and docs/dashboard.md show: `make pictures`.
+"""Take the pictures of the dashboard that README.md and dashboard.md show: `make pictures`.
 
 A small shop runs for some seconds with a partner that doesn't answer, so all that the pictures show has happened. Only
 the history of a day is made up. `make pictures ONLY=dashboard ARGS=FOLDER` takes every page in three widths,
@@ -18,7 +18,7 @@ from math import sin
 from pathlib import Path
 from typing import Any
 
-from rowlock import Access, App, Backoff, BatchEnded, Context, Dead, SafeError
+from rowlock import Access, App, Backoff, BatchEnded, Context, Dead, SafeError, Signal
 from rowlock.store.history import MINUTE, QUARTER, add
 from support.browser import browser, served
 from support.counters import timed
@@ -32,6 +32,7 @@ PAGES = (
     "jobs?state=dead",
     "failures",
     "jobs?search=partner+771",
+    "workflows",
     "charts",
     "charts?job=shop.call_partner",
     "batches",
@@ -44,6 +45,7 @@ PAGES = (
     "change?action=replay&state=dead",
 )
 WIDTHS = (390, 800, 1280)
+approval = Signal[bool]("approval")
 
 
 def shop(url: str) -> App:
@@ -75,6 +77,13 @@ def shop(url: str) -> App:
     @app.job(max_attempts=3, timeout=600, name="shop.close_day", schedule="30 2 * * *", queue="reports")
     def close_day() -> None: ...
 
+    add_workflows(app, soon)
+    return app
+
+
+def add_workflows(app: App, soon: Backoff) -> None:
+    """Declare a saga, and a workflow that sleeps."""
+
     @app.job(max_attempts=3, timeout=600, name="shop.refund")
     async def refund(order: int) -> None:
         await asyncio.sleep(0.7)
@@ -83,20 +92,28 @@ def shop(url: str) -> App:
     async def release_stock(order: int) -> None:
         await asyncio.Event().wait()
 
-    async def ship() -> None:
+    async def print_label() -> None:
+        raise SafeError("the printer is offline")
+
+    async def find_carrier() -> None:
         await asyncio.sleep(0.5)
         raise Dead("no carrier delivers to this address")
 
-    @app.job(max_attempts=3, timeout=600, name="shop.fulfil")
+    @app.job(max_attempts=3, timeout=600, name="shop.fulfil", backoff=soon)
     async def fulfil(ctx: Context, order: int) -> None:
         await ctx.aadd_compensation("release", release_stock.prepare(order))
         await ctx.astep("reserve", asyncio.sleep, 0.4)
         await ctx.aadd_compensation("refund", refund.prepare(order))
         await ctx.astep("charge", asyncio.sleep, 0.9)
+        if order < 7700:
+            await ctx.await_signal("approval", approval, timeout="3d")
+            await ctx.astep("print label", print_label)
         await ctx.asleep("cool off", 1)
-        await ctx.astep("ship", ship)
+        await ctx.astep("find carrier", find_carrier)
 
-    return app
+    @app.job(max_attempts=3, timeout=600, name="shop.onboard")
+    def onboard(ctx: Context, customer: int) -> None:
+        ctx.sleep("trial" if customer % 4 else "reminder", "14d")
 
 
 def compensating(app: App) -> int:
@@ -104,6 +121,18 @@ def compensating(app: App) -> int:
     id = app.declared_jobs["shop.fulfil"].using(key="order:7731").enqueue(7731).id
     wait_until(lambda: app.jobs.list(job="shop.release_stock", state="running").items, 60)
     return id
+
+
+def under_way(app: App) -> int:
+    """Run workflows until they wait or are dead, and return the id of one that waits for approval."""
+    fulfil = app.declared_jobs["shop.fulfil"]
+    app.declared_jobs["shop.onboard"].enqueue_many(range(57))
+    orders = [fulfil.enqueue(order).id for order in range(14)]
+    for id in orders[:2]:
+        fulfil.signal(approval, True, id=id)
+    wait_until(lambda: all(app.jobs.get(id).state == "dead" for id in orders[:2]), 60)
+    wait_until(lambda: all(app.jobs.get(id).waits_for for id in orders[2:]), 60)
+    return orders[-1]
 
 
 def lively(app: App) -> None:
@@ -160,7 +189,10 @@ def pictures(chromium: Any) -> None:
             ("dashboard-job", f"jobs/{failed.id}"),
             ("dashboard-charts", "charts?job=shop.call_partner"),
             ("dashboard-saga", None),  # it begins only now, so that its last bar is short
+            ("dashboard-workflows", "workflows"),
         ):
+            if path == "workflows":
+                under_way(app)
             page.goto(f"{url}/{f'jobs/{compensating(app)}' if path is None else path}")
             for text in page.locator("pre").all():  # it doesn't matter where this tree is
                 text.evaluate("(pre, root) => pre.textContent = pre.textContent.replaceAll(root, '/srv')", str(ROOT))
@@ -179,7 +211,7 @@ def gallery(chromium: Any, folder: Path) -> None:
             records = [
                 found.items[0].id for state in ("dead", "running") if (found := app.jobs.list(state=state)).items
             ]
-            records += [compensating(app)] if busy else []
+            records += [compensating(app), under_way(app)] if busy else []
             for path in (*PAGES, *(f"jobs/{id}" for id in records)):
                 name = re.sub(r"\W+", "-", path) or "overview"
                 for scheme in ("light", "dark"):

@@ -3,10 +3,13 @@
 with Proxy(own_server.url) as proxy:
     app = App(proxy.url)
     proxy.mode("blackhole")                  # connections stay open, nothing arrives on either side
+    proxy.mode("full")                       # logins get the server's error for too many connections
     proxy.after(b"COMMIT", "blackhole")      # the server gets the next COMMIT, the client never its answer
     proxy.stall(at=b"INSERT")                # from the next INSERT on, nothing is read until `resume`
     proxy.vanish(at=b"INSERT")               # the client is gone at its next INSERT, and the server never learns it
     proxy.cut.wait()                         # … and it has happened: the server has answered
+    proxy.request_rate = 10                  # a saturated server: the requests of all connections wait in one line
+    proxy.pause(12)                          # that line stands still once, and nothing is lost
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import socket
 import struct
 import threading
 from collections.abc import Awaitable, Callable
+from contextlib import closing, suppress
 from typing import Literal, Self, TypeVar
 
 from sqlalchemy.engine import URL, make_url
@@ -25,7 +29,7 @@ from sqlalchemy.engine import URL, make_url
 from support.urls import plain
 from support.waiting import BOUND, Signal
 
-Mode = Literal["pass", "refuse", "reset", "delay", "blackhole"]
+Mode = Literal["pass", "refuse", "reset", "delay", "blackhole", "full"]
 T = TypeVar("T")
 LOOPBACK = frozenset({"localhost", "127.0.0.1", "::1"})
 SSL_REQUEST = struct.pack("!ii", 8, 80877103)
@@ -42,6 +46,16 @@ class _Link:
         self.requests_left = math.inf
         """At 0, this connection is abandoned."""
         self.is_abandoned = False
+        self._prepared: dict[bytes, bytes] = {}
+
+    def executed(self, data: bytes) -> bytes:
+        """Return the SQL that a request of asyncpg runs: none for a Parse message, and the prepared one for a Bind."""
+        if not (found := re.search(rb"(__asyncpg_\w+)\0([^\0]*)", data)):
+            return data
+        if found[1] not in self._prepared:
+            self._prepared[found[1]] = found[2]
+            return b""
+        return self._prepared[found[1]]
 
     def reset(self) -> None:
         for writer in (self.client, self.server):
@@ -81,17 +95,27 @@ class Proxy:
         self._seconds = 0.0
         self._skip = 0
         self._armed: tuple[re.Pattern[bytes], str, bool] | None = None
+        self._armed_reply: tuple[bytes, bool] | None = None
         self._links: set[_Link] = set()
         self._server: asyncio.Server | None = None
         self._stall_at: bytes | None = None
         self._vanish: tuple[bytes, int, bool] | None = None
         self._never = asyncio.Event()
+        self._resumed = asyncio.Event()
         self._flowing = asyncio.Event()
         self._flowing.set()
+        self._turn = asyncio.Lock()
+        self._busy_until = 0.0
         self.port = 0
+        self.reads_prepared = False
+        """Whether `after` matches asyncpg's prepared statements by their text, each time that they run."""
         self.cut = Signal("the proxy cut a connection")
         self.requests = 0
         """How many chunks the clients have sent. For short statements, that is the number of round trips."""
+        self.logins = 0
+        """How many connections the clients have opened, including those that were reset at once."""
+        self.request_rate = math.inf
+        """The requests per second that reach the server, from all connections together, in order of arrival."""
         self.max_connections = math.inf
         """While this many connections are open, new ones are reset."""
         self.reply_rate = math.inf
@@ -131,10 +155,16 @@ class Proxy:
         self._target = target
 
     def after(
-        self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole", *, commit: bool = False, skip: int = 0
+        self,
+        pattern: bytes,
+        then: Literal["blackhole", "reset", "late"] = "blackhole",
+        *,
+        commit: bool = False,
+        skip: int = 0,
     ) -> None:
         """Cut the one connection that next sends `pattern`, once the server has answered to it; the answer is lost.
 
+        With "late", the request reaches the server only at `resume`, even if its client is gone by then.
         The first `skip` matches pass.
         With `commit`, the lost answer is the one to that connection's next COMMIT instead.
         A COMMIT is told from the AUTOCOMMIT that PyMySQL sends when it connects.
@@ -145,10 +175,23 @@ class Proxy:
         self._skip = skip
         self._armed = (re.compile(rb"(?<!AUTO)" + re.escape(pattern)), then, commit)
 
+    def after_reply(self, pattern: bytes, *, commit: bool = False) -> None:
+        """Like `after` with "reset", for the connection whose reply next contains `pattern`."""
+        self.cut.clear()
+        self._armed_reply = pattern, commit
+
     def stall(self, at: bytes = b"") -> None:
         """Stop reading from all sockets once a client sends `at`, as a frozen server does. Then `cut` is set."""
         self.cut.clear()
         self._stall_at = at
+
+    def pause(self, seconds: float) -> None:
+        """Hold back all requests for this long. Returns immediately."""
+
+        async def extend() -> None:
+            self._busy_until = self._loop.time() + seconds
+
+        self._do(extend)
 
     def vanish(self, at: bytes, *, later: int = 0, alone: bool = False) -> None:
         """Drop the next request or reply that contains `at`, or the `later`th request after it on that connection.
@@ -159,14 +202,21 @@ class Proxy:
         self.cut.clear()
         self._vanish = at, later, alone
 
+    def silence(self) -> None:
+        """Drop all replies on the open connections, as a firewall does that has forgotten them. New ones work."""
+        for link in list(self._links):
+            link.cut = "blackhole"
+
     def resume(self) -> None:
         """End a stall. Nothing that was sent is lost."""
         self._stall_at = None
         self._loop.call_soon_threadsafe(self._flowing.set)
+        self._loop.call_soon_threadsafe(self._resumed.set)
 
     def disarm(self) -> bool:
         """Undo an `after` or a `vanish` that hasn't triggered. Return whether there was one."""
-        armed, self._armed, self._vanish = self._armed or self._vanish, None, None
+        armed = self._armed or self._armed_reply or self._vanish
+        self._armed = self._armed_reply = self._vanish = None
         return armed is not None
 
     def _do(self, action: Callable[[], Awaitable[T]]) -> T:
@@ -208,8 +258,11 @@ class Proxy:
                 link.reset()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.logins += 1
         if self._mode == "reset":
             return _reset(writer)
+        if self._mode == "full":
+            return await self._refuse_login(reader, writer)
         try:
             from_server, to_server = await self._connect()
         except OSError:
@@ -228,6 +281,18 @@ class Proxy:
             link.server.close()
         return None
 
+    async def _refuse_login(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Send PostgreSQL's ErrorResponse 53300 after the startup message, or MySQL's ERR_Packet 1040 at once."""
+        with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
+            if self._target.get_backend_name() == "postgresql":
+                while len(await reader.read(65536)) == len(SSL_REQUEST):  # also a request for GSS encryption
+                    _write(writer, b"N")
+                error = b"SFATAL\0VFATAL\0C53300\0Msorry, too many clients already\0\0"
+                _write(writer, b"E" + struct.pack("!i", len(error) + 4) + error)
+            else:
+                error = b"\xff" + struct.pack("<H", 1040) + b"Too many connections"
+                _write(writer, struct.pack("<I", len(error)) + error)
+
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         if path := self._target.query.get("unix_socket"):
             return await asyncio.open_unix_connection(str(path))
@@ -239,6 +304,7 @@ class Proxy:
         async for data in self._chunks(link, reader):
             link.requests_left -= 1
             await self._vanish_at(link, data)
+            await self._wait_for_turn()
             if hide_tls and data == SSL_REQUEST:
                 _write(link.client, b"N")
                 continue
@@ -247,22 +313,39 @@ class Proxy:
                 self._flowing.clear()
                 self.cut.set()
                 await self._flowing.wait()
-            if (armed := self._armed) and armed[0].search(data):
+            sent = link.executed(data) if self.reads_prepared else data
+            if (armed := self._armed) and armed[0].search(sent):
                 self._skip -= 1
             if armed and self._skip < 0:
                 (_, then, commit), self._armed = armed, None
                 link.cut, link.cut_at_commit = (None, then) if commit else (then, None)
-            if link.cut_at_commit and b"COMMIT" in data:
+            if link.cut_at_commit and b"COMMIT" in sent:
                 link.cut = link.cut_at_commit
+            if link.cut == "late":
+                self._resumed.clear()
+                self.cut.set()
+                await self._resumed.wait()
+                link.cut = "blackhole"
             _write(link.server, data)
         if not self._dark(link):
             link.server.close()
+
+    async def _wait_for_turn(self) -> None:
+        arrived = self._loop.time()
+        async with self._turn:
+            # Counting from the planned end of the previous turn keeps the rate when a sleep ends late.
+            self._busy_until = max(self._busy_until, arrived) + 1 / self.request_rate
+            if (seconds := self._busy_until - self._loop.time()) > 0:
+                await asyncio.sleep(seconds)
 
     async def _down(self, link: _Link, reader: asyncio.StreamReader) -> None:
         # MySQL's drivers take TLS if it is offered, and the proxy has to read what passes.
         hide_tls = self._target.get_backend_name() != "postgresql" and "ssl" not in " ".join(self._target.query)
         async for data in self._chunks(link, reader):
             await self._vanish_at(link, data)
+            if (armed := self._armed_reply) and armed[0] in data:
+                self._armed_reply = None
+                link.cut, link.cut_at_commit = (None, "reset") if armed[1] else ("reset", None)
             if link.cut:
                 self.cut.set()
                 if link.cut == "reset":

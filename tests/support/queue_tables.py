@@ -30,9 +30,9 @@ from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLocked
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.backoff import Backoff
 from rowlock.model.settlement import End, Returned, Settlement
-from rowlock.store.database import Database as Store
-from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.protocols import Skip
 from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, MovedJob, SettleResult
 from support.live import Live
 from support.waiting import BOUND, wait_until_async

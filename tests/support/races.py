@@ -25,6 +25,11 @@ from support.waiting import BOUND, wait_until
 T = TypeVar("T")
 
 
+def patient(database: Database, **job: object) -> dict[str, object]:
+    """Return settings under which only the test ends a wait for a lock, because the timeout is longer than `BOUND`."""
+    return {"database": {"default": {"url": database.url}}, "job": {"enqueue_wait_ms": 60_000, **job}}
+
+
 class Blocker:
     """A separate session with an open transaction, rolled back when the `with` block ends."""
 

@@ -20,7 +20,7 @@ from rowlock.features.schedules import changes, sql
 from rowlock.features.schedules.dispatch import Dispatcher
 from rowlock.features.schedules.resolver import Resolver
 from rowlock.features.schedules.scheduler import Scheduler
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.types import Clock
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Beat

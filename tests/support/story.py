@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
+from rowlock.store import schema
 from support.kill import Worker
 from support.waiting import BOUND, wait_until
 
@@ -18,11 +20,12 @@ _EXPECTED = re.compile(r"ready: |rowlock: |[-0-9]+T[:.0-9]+Z (INFO|WARNING) rowl
 
 
 def mostly_slow(
-    brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb", "mysql")
+    brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb", "mysql"), *, alone: bool = False
 ) -> pytest.MarkDecorator:
-    """Parametrize over all databases, marking all but one as `slow`."""
+    """Parametrize over all databases, marking all but one as `slow`. With `alone`, that one has no neighbours."""
+    marks = [pytest.mark.alone] if alone else []
     return pytest.mark.parametrize(
-        "dialect", [pytest.param(name, marks=() if name == brief else pytest.mark.slow) for name in names]
+        "dialect", [pytest.param(name, marks=marks if name == brief else pytest.mark.slow) for name in names]
     )
 
 
@@ -75,6 +78,16 @@ class Table:
     def write(self, sql: str, **values: object) -> None:
         with self.engine.begin() as connection:
             connection.execute(sa.text(sql), values)
+
+    def end_leases(self, *, in_s: float = -1) -> float:
+        """Let the leases of a killed or frozen worker run out, and return when, in seconds since 1970.
+
+        Prefer this to a short lease, which a healthy worker can lose on a busy machine.
+        """
+        end = datetime.now(UTC) + timedelta(seconds=in_s)
+        with self.engine.begin() as connection:
+            connection.execute(schema.job.update().where(schema.job.c.state == "running").values(lease_expires_at=end))
+        return end.timestamp()
 
     def states(self, job: str | None = None) -> Counter[str]:
         return Counter(row.state for row in self.rows(job))

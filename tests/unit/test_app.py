@@ -515,15 +515,6 @@ def test_an_async_enqueue_joins_the_callers_transaction(news: News, kind: str, b
     assert news.keys() == ["committed"]
 
 
-def test_an_autocommit_connection_is_its_own_transaction(news: News) -> None:
-    # contract: E2
-    with news.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        news.publish.using(connection, key="a").enqueue(Publish(1))
-        assert news.keys() == ["a"]
-        connection.rollback()
-    assert news.keys() == ["a"]
-
-
 def test_nothing_is_flushed_or_begun_for_the_caller_beyond_its_own_transaction(news: News) -> None:
     # contract: E2
     class Row:
@@ -559,7 +550,7 @@ def test_nothing_is_flushed_or_begun_for_the_caller_beyond_its_own_transaction(n
 def test_other_connections_are_refused_with_the_list_of_what_is_accepted(news: News, make: Any) -> None:
     # contract: E2 Z1
     given = make(news)
-    accepted = r"as a connection. .*Session, scoped_session or Connection, and aenqueue\(\) takes an AsyncSession"
+    accepted = r"as a connection. .*Session, scoped_session or Connection, and async calls take an AsyncSession"
     for refused in (
         lambda: news.publish.using(given).enqueue(Publish(1)),
         lambda: news.publish.enqueue_many([], connection=given),
@@ -605,7 +596,7 @@ def test_sync_and_async_connections_are_not_interchangeable(news: News) -> None:
             with Session(news.engine) as session:
                 with pytest.raises(ConnectionTypeError, match=r"only coroutines.*await \.aenqueue"):
                     news.publish.using(async_session).enqueue(Publish(1))  # pyright: ignore[reportArgumentType]
-                with pytest.raises(ConnectionTypeError, match=r"would block.*Call \.enqueue"):
+                with pytest.raises(ConnectionTypeError, match=r"would block.*such as \.enqueue"):
                     await news.publish.using(session).aenqueue(Publish(1))  # pyright: ignore[reportArgumentType]
                 with news.app.bind(session), pytest.raises(ConnectionTypeError, match="passed or bound"):
                     await news.publish.aenqueue(Publish(1))

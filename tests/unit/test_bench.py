@@ -74,12 +74,14 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
         ("schedules", {}),
         ("steps", {"library": "rowlock"}),
         ("continuation", {}),
+        ("workflows", {}),
     ]
     [endless] = (row for row in found if row["part"] == "continuation")
     assert 0 < endless["last_statements"] <= endless["early_statements"]
 
     (tmp_path / "assets").mkdir()
-    page = Path(shutil.copy(ROOT / "docs/performance.md", tmp_path))
+    (tmp_path / "is-it-for-me").mkdir()
+    page = Path(shutil.copy(ROOT / "docs/is-it-for-me/performance.md", tmp_path / "is-it-for-me"))
     published = run_python("-m", "bench.everyday.report", tmp_path / "out.jsonl", tmp_path, folder=ROOT)
     assert published.returncode == 0, published.stderr
     chart = (tmp_path / "out.svg").read_text()
@@ -124,11 +126,36 @@ def test_each_database_gets_its_measurements(tmp_path: Path, kind: str) -> None:
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
-    parts = {"everyday", "idle", "kinds", "memory", "schedules", "steps", "continuation", "pages"}
+    parts = {"everyday", "idle", "kinds", "memory", "schedules", "steps", "continuation", "workflows", "pages"}
     parts |= {"postgresql": {"notify", "snapshot", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
     parts |= set() if kind == "sqlite" else {"idle-tenants"}
     assert {row["part"] for row in found} == parts
     assert all(row[figure] > 0 for row in found for figure in ("p50_ms", "jobs_per_s", "cpu_ms_per_s") if figure in row)
+
+
+@pytest.mark.slow
+def test_the_overload_part_counts_jobs_and_draws_a_chart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests"))
+    options = "--quick", "--library=rowlock", "--workers=1", "--rate=100", f"--out={tmp_path / 'out.jsonl'}"
+    subprocess.run([sys.executable, "-m", "bench", "overload", *options], cwd=ROOT, check=True)
+    [row] = rows(tmp_path)
+    assert row["jobs"] > 0
+    assert (row["duplicates"], row["dead"], row["unfinished"]) == (0, 0, 0)
+    assert f">{row['jobs']:,}<" in (tmp_path / "out.overload.svg").read_text()
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(
+    "change", [{}, {"jobs": 89}, {"duplicates": 1}, {"dead": 1}, {"unfinished": 1}, {"logins_per_minute": 2.5}]
+)
+def test_a_missed_aim_fails_the_overload_part(tmp_path: Path, change: dict[str, float]) -> None:
+    good = {"jobs": 90, "duplicates": 0, "dead": 0, "unfinished": 0, "logins": 9, "logins_per_minute": 2}
+    with (tmp_path / "out.jsonl").open("w") as file:
+        for library, row in {"rowlock": good | change, "procrastinate": good | {"jobs": 100}}.items():
+            of = {"library": library, "workers": 1, "rate": 8, "quick": False}
+            print(json.dumps({"database": "postgresql", "part": "overload", "of": of, **row}), file=file)
+    done = bench(tmp_path, "overload", "--resume", "--workers=1", "--rate=8", PYTHONPATH=str(ROOT / "tests"))
+    assert done.returncode == done.stdout.count("MISSED") == len(change), done.stderr
 
 
 @pytest.mark.slow

@@ -15,14 +15,14 @@ from support.scripted import ScriptedDatabase
 
 
 def attempt(id_: int, told: list[int]) -> Any:
-    return SimpleNamespace(id=id_, awaits_cancel=True, cancel=lambda **_: told.append(id_))
+    return SimpleNamespace(id=id_, awaits_cancel=True, cancel=lambda _: told.append(id_))
 
 
 async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O4, K3
     told, slept = list[int](), list[float]()
     held = {"a": attempt(1, told), "b": attempt(2, told)}
-    db: Any = ScriptedDatabase(cancels_of_running=lambda _ids: {2: False})
+    db: Any = ScriptedDatabase(cancels_of_running=lambda _ids: {2: None})
 
     class EnoughError(Exception): ...
 

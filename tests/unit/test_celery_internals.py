@@ -103,5 +103,5 @@ def test_the_newest_tested_version_is_that_of_the_matrix_and_the_docs() -> None:
     legs = re.findall(r"celery=(\d+)\.(\d+)", (ROOT / ".ci/matrix").read_text())
     assert max((int(major), int(minor)) for major, minor in legs) == internals.TESTED
     version = ".".join(map(str, internals.TESTED))
-    assert f"tested up to Celery {version}" in (ROOT / "docs/from-celery.md").read_text()
-    assert f"newer than {version}" in (ROOT / "docs/stability.md").read_text()
+    assert f"tested up to Celery {version}" in (ROOT / "docs/guides/switch/from-celery.md").read_text()
+    assert f"newer than {version}" in (ROOT / "docs/is-it-for-me/stability.md").read_text()

@@ -89,3 +89,14 @@ def test_a_setting_of_a_later_celery_is_named(named, monkeypatch) -> None:
     # contract: Y6
     monkeypatch.setitem(DEFAULTS, "worker_fair_queues", None)
     assert named({"worker_fair_queues": True}) == [["worker_fair_queues"]]
+
+
+@pytest.mark.parametrize("setting", ["worker_send_task_events", "task_send_sent_event"])
+@pytest.mark.parametrize("event_broker", [None, "memory://"])
+def test_events_without_a_broker_get_a_warning(monkeypatch, caplog, setting: str, event_broker: str | None) -> None:
+    # contract: Y12
+    monkeypatch.setattr("celery._state.default_app", None)
+    celery = Celery("shop", fixups=[], set_as_current=False, **{setting: True})
+    attach(celery, app := App("sqlite:///never.db"), event_broker=event_broker)
+    app.findings()
+    assert ("event_broker" in caplog.text) == (event_broker is None)

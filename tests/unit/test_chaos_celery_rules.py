@@ -63,6 +63,20 @@ def test_a_stopped_engine_explains_a_death_and_a_stopped_main_process_an_overlap
     assert violated([stop("engine", 20), *events[1:], stop("main", 41), LATE_END], jobs) == set()
 
 
+@pytest.mark.parametrize(("kind", "rules"), [("reply-lost", {"deaths_have_a_cause"}), ("server-full", set())])
+def test_a_lost_reply_does_not_explain_the_death_of_a_task_that_never_started(kind: str, rules: set[str]) -> None:
+    events, jobs = good_run()
+    events[0] = {"event": "fault", "kind": kind, "component": "network", "detail": "a", "start": 19, "at": 20}
+    assert violated([each for each in events if each.get("name") != "x/0"], jobs) == rules
+
+
+@pytest.mark.parametrize(("gap", "is_inconclusive"), [(1, False), (5, True)])
+def test_a_run_with_many_stalls_is_inconclusive(gap: int, is_inconclusive: bool) -> None:
+    events, jobs = good_run()
+    events += [{"event": "beat", "at": at} for at in range(0, 60, gap)]
+    assert Story(events, jobs).excused().is_inconclusive == is_inconclusive
+
+
 PLANTED: dict[str, tuple[str, Callable[[Rows, Rows], object]]] = {
     "a follow-up is lost": ("no_task_is_lost", lambda events, _: events.__delitem__(slice(1, 3))),
     "a retry is lost": ("no_task_is_lost", lambda events, _: events.__delitem__(slice(1, 5))),

@@ -77,7 +77,8 @@ class Evidence:
         self.fault("worker-sigkill", "worker-2", 100)
         self.log("drain", 200, database_time=35)
         self.log("finish", 210)
-        self.events += [{"event": "beat", "at": n / 4, "worker": 7, "host": "worker-1"} for n in range(840)]
+        for number in range(840):
+            self.log("beat", number / 4, worker=7, host="worker-1", cpu_wait=0)
         self._jobs()
         self._ownership()
         self._limits_and_keys()
@@ -119,6 +120,7 @@ class Evidence:
         self.lose("cut off", 150, 153)
         self.log("renewals", 151.5, leases=[[self.rows["cut off"]["id"], 150, 153]])
         self.fault("connection-reset", "network", 151, "worker-1")
+        self.fault("claim-reply-lost", "network", 130, "worker-1")
 
     def _limits_and_keys(self) -> None:
         self.add("lock1", "lock.async", 103, 104, account=1)
@@ -255,6 +257,11 @@ class Evidence:
     def stall(self, start: float, end: float) -> None:
         self.events = [each for each in self.events if each["event"] != "beat" or not start < each["at"] < end]
 
+    def starve(self, start: float, end: float, share: float = 0.8) -> None:
+        """Let worker 7 wait for a CPU for this share of the time, while the probe is on time."""
+        for each in (each for each in self.events if each["event"] == "beat"):
+            each["cpu_wait"] = share * max(0, min(each["at"], end) - start)
+
     def event(self, event: str, id: str | None) -> dict:
         return next(each for each in self.events if (each["event"], each.get("id")) == (event, id))
 
@@ -325,6 +332,12 @@ class Evidence:
         """Add a job that worker 7 lost when its lease had ended."""
         self.add("x", "plain.1", start + 3, start + 4, attempt=2)
         self.lose("x", start, start + 2)
+
+    def lose_claim(self) -> None:
+        """Add a job whose first attempt never started, after a lost reply."""
+        self.lose_new(131)
+        for event in ("start", "end"):
+            self.events.remove(self.event(event, "stale x"))
 
     def retry_despite_cancel(self) -> None:
         self.log("cancel", 10.5, item="retried", **call(10.5, "running"))
@@ -476,8 +489,8 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "saga_endings: a return after a cancel succeeds": lambda e: e.note("done", 9, "cancelled"),
     "saga_endings: a dropped compensation runs": lambda e: e.note("trip", 105, "undoing b"),
     "saga_reasons: a deploy compensates": lambda e: e.note("renamed", 14, "undoing a"),
-    "saga_reasons: a failed step waits": lambda e: e.halt("trip", "PlannedFailure"),
-    "saga_reasons: a timeout waits": lambda e: e.halt("trip", "", "timed_out"),
+    "saga_endings: compensated after the point": lambda e: e.note("trip", 11, "passing", "passed"),
+    "saga_reasons: a decision waits": lambda e: e.halt("trip", "", "rejected"),
     "saga_reasons: unchanged code stops": lambda e: e.event("saga_attempt", "renamed").update(code="1"),
     "saga_reasons: a compensation is cancelled": lambda e: e.halt("trip", "", has_begun=True),
     "compensation_order: oldest first": lambda e: e.note("trip", 103.5, "undoing a"),
@@ -502,6 +515,8 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "run_time_schedules: in the pause": lambda e: e.tick(13),
     "run_time_schedules: after the deletion": lambda e: e.tick(16),
     "run_time_schedules: old arguments": lambda e: (e.delete("tick15"), e.tick(15, version=1)),
+    "lost_claims: a job spends an attempt": lambda e: e.lose_claim(),
+    "lost_claims: a row spends an attempt": lambda e: e.add("x", "chaos_lease", 134, 135, attempt=2, at=130),
     "cancel: the job stays": lambda e: e.rows["cancelled"].update(state="succeeded"),
     "cancel: it starts": lambda e: e.execute("x", "cancelled", 10, 11),
     "cancel: it isn't stopped": lambda e: e.execute("x", "cancelled", 8, 14),
@@ -577,11 +592,56 @@ def test_a_spot_check_is_judged_until_the_database_fails(crash: float, is_judged
 
 
 @pytest.mark.parametrize("start", [30, 180])
-def test_a_measured_stall_explains_a_lost_lease(start: int) -> None:
+@pytest.mark.parametrize("stall", [Evidence.stall, Evidence.starve])
+def test_a_measured_stall_explains_a_lost_lease(start: int, stall: Callable[..., None]) -> None:
     evidence = Evidence()
     evidence.lose_new(start)
-    evidence.stall(start, start + 1)
+    stall(evidence, start, start + 1)
     assert not [each for each in checker.check(evidence.history()) if each.violations]
+
+
+@pytest.mark.parametrize(
+    ("disturb", "is_excused"),
+    [
+        (lambda e: e.fault("server-full", "network", 131, "all clients"), True),
+        (lambda e: e.fault("worker-sigstop", "worker-1", 131), True),
+        (lambda e: e.stall(131, 133), True),
+        (lambda e: e.fault("connection-reset", "network", 131, "worker-1"), False),
+        (lambda e: e.fault("worker-sigkill", "worker-2", 131), False),
+        (lambda e: e.fault("database-crash", "database", 125), False),
+    ],
+)
+def test_a_lost_claim_may_cost_an_attempt_only_if_the_worker_was_kept_away(
+    disturb: Callable[[Evidence], None], is_excused: bool
+) -> None:
+    disturb(evidence := Evidence())
+    evidence.lose_claim()
+    violated = [each.rule.name for each in checker.check(evidence.history()) if each.violations]
+    assert violated == ([] if is_excused else ["lost_claims"])
+
+
+@pytest.mark.parametrize(
+    ("disturb", "share", "is_inconclusive"),
+    [
+        (lambda e: e.starve(0, 210, share=0.2), 0, False),
+        (lambda e: e.stall(135, 160), 0, False),  # faults excuse this time anyway
+        (lambda e: e.stall(20, 50), 0.2, False),
+        (lambda e: e.stall(10, 120), 0.7, True),
+        (lambda e: e.starve(10, 120), 0.7, True),
+        (lambda e: [e.stall(at, at + 1) for at in range(1, 208, 4)], 1, True),  # each excuses more than its length
+        (lambda e: [e.fault("server-slow", "network", at, "all clients") for at in range(5, 210, 10)], 0, True),
+    ],
+)
+def test_a_run_that_excuses_too_much_is_inconclusive(
+    disturb: Callable[[Evidence], object], share: float, is_inconclusive: bool, tmp_path: Path
+) -> None:
+    disturb(evidence := Evidence())
+    verdicts = checker.check(history := evidence.history())
+    assert not any(each.violations for each in verdicts)
+    assert history.excused.stalled_share == pytest.approx(share, abs=0.02)
+    for text in checker.summary(history, verdicts), report.write(history, verdicts, tmp_path).read_text("utf-8"):
+        assert f"stalls {history.excused.stalled_share:.0%}" in text
+        assert ("INCONCLUSIVE" in text) == is_inconclusive
 
 
 def test_a_rule_with_too_few_cases_is_not_tested() -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from chaos.causes import Excused
 from support import suites
 
 ROOT = Path(__file__).parents[2]
@@ -84,3 +85,15 @@ def test_only_ci_installs_packages_and_starts_services(tmp_path: Path, ci: str) 
     assert calls[-2:] == ["make venv", "make test SUITE=main"]
     assert bool(calls[:-2]) == bool(ci)
     assert "apt-get install chromium" in done.stderr
+
+
+@pytest.mark.parametrize("by_stalls", [0, 90])
+def test_the_last_lines_name_an_inconclusive_chaos_run(tmp_path: Path, by_stalls: int) -> None:
+    verdict = "\n".join(Excused(by_faults=0, by_stalls=by_stalls, judged=30).lines())
+    (tmp_path / "make").write_text(f'#!/bin/sh\necho "{verdict}"\n')
+    (tmp_path / "make").chmod(0o755)
+    for program in ("bash", "cat", "dirname", "grep", "mktemp", "rm", "tee"):
+        (tmp_path / program).symlink_to(shutil.which(program) or program)
+    environment = {"PATH": str(tmp_path), "ROWLOCK_TEST_MYSQLD": "mysqld"}
+    done = subprocess.run([ROOT / ".ci/run", "chaos"], env=environment, capture_output=True, text=True, check=True)
+    assert done.stdout.endswith(f"{verdict}\n") == bool(by_stalls)

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from rowlock.errors import LeaseLost, RowlockError, TransactionMisuse
-from rowlock.model.context import Context, StopReason
+from rowlock.model.context import Context
+from rowlock.model.stop import Stop, StopLevel, StopReason
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -28,6 +29,10 @@ def context(**changes: Any) -> Context:
         "run_at": NOON,
     }
     return Context(**{**values, **changes})
+
+
+def stop(ctx: Context, reason: StopReason | None = None) -> None:
+    ctx._backend.stop = ctx._backend.stop.after(StopLevel.ASKED, reason)
 
 
 def test_the_context_has_the_jobs_fields() -> None:
@@ -85,24 +90,30 @@ def test_stop_reasons_are_strings() -> None:
 def test_a_drain_sets_stopping_without_a_reason() -> None:
     # contract: R7, M6
     ctx = context()
-    ctx._stop()
+    stop(ctx)
     assert (ctx.stopping, ctx.stop_reason) == (True, None)
-    ctx._stop(StopReason.SHUTDOWN)
+    stop(ctx, StopReason.SHUTDOWN)
     assert (ctx.stopping, ctx.stop_reason) == (True, StopReason.SHUTDOWN)
-    ctx._stop()
+    stop(ctx)
     assert ctx.stop_reason is StopReason.SHUTDOWN
 
 
 def test_only_a_lost_lease_overrides_the_first_stop_reason() -> None:
     # contract: R7, L3
     ctx = context()
-    ctx._stop(StopReason.DEADLINE)
-    ctx._stop(StopReason.SHUTDOWN)
+    stop(ctx, StopReason.DEADLINE)
+    stop(ctx, StopReason.SHUTDOWN)
     assert ctx.stop_reason is StopReason.DEADLINE
-    ctx._stop(StopReason.LOST)
+    stop(ctx, StopReason.LOST)
     assert ctx.stop_reason is StopReason.LOST
-    ctx._stop(StopReason.CANCELLED)
+    stop(ctx, StopReason.CANCELLED)
     assert ctx.stop_reason is StopReason.LOST
+
+
+def test_a_later_request_neither_lowers_the_level_nor_hides_a_cancel() -> None:
+    late = Stop().after(StopLevel.OVERRAN, StopReason.DEADLINE).after(StopLevel.ASKED, StopReason.CANCELLED)
+    assert late == Stop(StopLevel.OVERRAN, StopReason.DEADLINE, cancelled=True)
+    assert late.after(StopLevel.INTERRUPTED, StopReason.LOST) == late._replace(reason=StopReason.LOST)
 
 
 def test_a_sync_handler_sees_the_stop_on_its_thread() -> None:
@@ -118,7 +129,7 @@ def test_a_sync_handler_sees_the_stop_on_its_thread() -> None:
     thread = threading.Thread(target=handler)
     thread.start()
     assert started.wait(10)
-    ctx._stop(StopReason.CANCELLED)
+    stop(ctx, StopReason.CANCELLED)
     thread.join(10)
     assert seen == [StopReason.CANCELLED]
 
@@ -127,9 +138,9 @@ def test_raise_if_lost_raises_after_a_lost_lease() -> None:
     # contract: L3
     ctx = context()
     ctx.raise_if_lost()
-    ctx._stop(StopReason.SHUTDOWN)
+    stop(ctx, StopReason.SHUTDOWN)
     ctx.raise_if_lost()
-    ctx._stop(StopReason.LOST)
+    stop(ctx, StopReason.LOST)
     with pytest.raises(LeaseLost, match=r"Attempt 2 no longer owns job 7 \('news\.publish'\)"):
         ctx.raise_if_lost()
 

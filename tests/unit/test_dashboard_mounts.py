@@ -135,7 +135,7 @@ app.close()
 
 @pytest.mark.rest
 def test_the_recipes_of_the_documentation_work(tmp_path: Path) -> None:  # contract: D1
-    page = (Path(__file__).parents[2] / "docs" / "dashboard.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "guides/watch-and-repair/dashboard.md").read_text(encoding="utf-8")
     program = ["from pathlib import Path"]
     for block in pages.blocks(page):
         if block.verb == "file":

@@ -13,7 +13,8 @@ from support.zygote import run_python
 pytestmark = pytest.mark.timeout(300)
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("README.md"), *ROOT.glob("docs/**/*.md")])
-FIRST_READ = {"README.md", "getting-started.md"}
+CHAPTERS = pages.tutorial(ROOT)  # each builds on the one before, so kill/test_tutorial.py runs them together
+FIRST_READ = {ROOT / "README.md", CHAPTERS[0]}
 
 
 def run(page: Path, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -23,7 +24,11 @@ def run(page: Path, folder: Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=() if page.name in FIRST_READ else pytest.mark.rest) for page in PAGES],
+    [
+        pytest.param(page, marks=() if page in FIRST_READ else pytest.mark.rest)
+        for page in PAGES
+        if page not in CHAPTERS[1:]
+    ],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_the_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
@@ -39,6 +44,17 @@ def test_a_reader_sees_the_name_of_each_file() -> None:
                 before = "\n".join(text.splitlines()[: block.line - 3][-4:])  # without the marker and the fence
                 visible = before if block.language == "json" else block.code.partition("\n")[0]
                 assert block.rest in visible, f"{page.name}:{block.line}"
+
+
+def test_the_tutorial_ends_as_the_example(tmp_path: Path) -> None:
+    for chapter in CHAPTERS:
+        for block in pages.blocks(chapter.read_text(encoding="utf-8")):
+            if block.verb in ("file", "append"):
+                block.save(tmp_path)
+    example = (ROOT / "examples/tutorial_shop").glob("*.py")
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
+        path.name: path.read_text() for path in example
+    }
 
 
 GOOD = """\

@@ -1,4 +1,4 @@
-"""docs/errors.md has every error that there is, and no other."""
+"""docs/reference/errors.md has every error that there is, and no other."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from rowlock import errors
 
-PAGE = Path(__file__).parents[2] / "docs" / "errors.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/errors.md"
 
 
 def test_the_page_on_errors_is_complete() -> None:

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/foundations.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/is-it-for-me/foundations.md").read_text(encoding="utf-8")
 MARKER = re.compile(r'^@pytest\.mark\.foundation\(((?:\s*"[^"]+",?)+)\s*\)', re.MULTILINE)
 
 

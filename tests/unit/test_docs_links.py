@@ -8,7 +8,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("contributing/*.md"), *ROOT.glob("docs/*.md")])
+PAGES = sorted(
+    [
+        *ROOT.glob("*.md"),
+        *ROOT.glob("contributing/*.md"),
+        *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob("examples/**/README.md"),
+    ]
+)
 LINK = re.compile(r"\[[^\]]+\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)")
 
 
@@ -33,5 +40,5 @@ def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
 
 def test_every_page_is_in_the_index() -> None:
     index = ROOT / "docs" / "index.md"
-    named = {target for target, _ in LINK.findall(index.read_text(encoding="utf-8")) if "/" not in target}
-    assert named == {page.name for page in (ROOT / "docs").glob("*.md")} - {"index.md"}
+    named = {target for target, _ in LINK.findall(index.read_text(encoding="utf-8")) if target.endswith(".md")}
+    assert named == {page.relative_to(index.parent).as_posix() for page in index.parent.rglob("*.md")} - {"index.md"}

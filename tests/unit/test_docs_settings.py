@@ -1,4 +1,4 @@
-"""docs/settings.md has every setting, with its default and its bounds; docs/jobs.md has every option."""
+"""settings.md has every setting, with its default and its bounds; job-options.md has every option."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.inspect import IntType
 from rowlock import Settings
 from rowlock.types import EnqueueOptions, JobOptions
 
-PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/settings.md"
 
 
 def rows() -> dict[str, str]:
@@ -65,6 +65,6 @@ def test_a_default_on_the_page_is_that_of_the_code(part: str) -> None:
 
 def test_the_tables_of_options_are_complete() -> None:
     # contract: J1, E1
-    page = (PAGE.parent / "jobs.md").read_text(encoding="utf-8")
+    page = (PAGE.parent / "job-options.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`(\w+)`", page))
     assert named >= set(JobOptions.__annotations__) | set(EnqueueOptions.__annotations__)

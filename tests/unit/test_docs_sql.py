@@ -13,7 +13,7 @@ from rowlock.store.schema import metadata
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "contributing" / "sql.md"
-TABLES = [ROOT / "docs" / "tables.md", ROOT / "contributing" / "tables.md"]
+TABLES = [ROOT / "docs" / "reference/tables.md", ROOT / "contributing" / "tables.md"]
 
 
 def test_the_statements_on_the_page_are_those_of_the_code() -> None:

@@ -6,11 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from rowlock.store.sessions.file_lock import FileLock
+from rowlock.store.file_lock import FileLock
 
 HOLD = (
     "import sys; sys.modules['filelock'] = None; "  # it is installed only on Windows
-    "from pathlib import Path; from rowlock.store.sessions.file_lock import FileLock; "
+    "from pathlib import Path; from rowlock.store.file_lock import FileLock; "
 )
 
 

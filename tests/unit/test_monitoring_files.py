@@ -50,5 +50,5 @@ def test_alerts_fire_once_for_the_right_application() -> None:  # contract: H6
 
 
 def test_the_documentation_names_every_metric(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
-    text = (DOCS / "monitoring.md").read_text()
+    text = (DOCS / "guides/watch-and-repair/monitoring.md").read_text()
     assert [name for name in metrics if f"`{name}`" not in text] == []

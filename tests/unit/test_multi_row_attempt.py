@@ -21,7 +21,7 @@ class Transaction:
 
     def __init__(self, *verdicts: SettleResult) -> None:
         self.verdicts = list(verdicts)
-        self.committed = False
+        self.committed = self.in_doubt = False
 
     def finish(self) -> None: ...
 

@@ -44,6 +44,11 @@ class Doubled(pydantic.BaseModel, extra="allow"):
     number: Annotated[int, pydantic.AfterValidator(lambda number: 2 * number)]
 
 
+class Reply(pydantic.BaseModel):
+    parsed: pydantic.BaseModel | dict[Any, Any] | enum.Enum | None = None
+    color: Color = Color.RED
+
+
 def codec(tp: Any) -> Any:
     return wire_type(tp, where="test", open_models=True)
 
@@ -59,6 +64,11 @@ def codec(tp: Any) -> Any:
         (Click, Click(type="a")),
         (Events, Events([Event(type="a"), Click(type="b")])),
         (Envelope, Envelope(event=Event(type="a", more=1))),
+        (Event, Event(type="a", color=Color.RED, more={"$enum": 1})),
+        (pydantic.BaseModel, Click(type="a")),
+        (list[Reply], [Reply(), Reply(parsed=Click(type="a")), Reply(parsed=Color.RED)]),
+        (Reply, Reply.model_construct(parsed={"a": 1})),
+        (Reply, Reply.model_construct(parsed=[Click(type="a"), Color.RED])),
         (Doubled, Doubled(number=2)),
         (list[Event | Events] | None, [Event(type="a"), Events([])]),
     ],
@@ -76,10 +86,11 @@ def test_a_declared_model_is_plain_json_with_its_defaults() -> None:
     assert codec(Events).decode('[{"type": "a", "more": 1}]') == Events([Event(type="a", more=1)])
 
 
-def test_arguments_keep_their_rules() -> None:
-    _cached = codec(Event)
+@pytest.mark.parametrize("tp", [Event, Reply, pydantic.BaseModel])
+def test_arguments_keep_their_rules(tp: Any) -> None:
+    _cached = codec(tp)
     with pytest.raises(DeclarationError):
-        wire_type(Event, where="a row")
+        wire_type(tp, where="a row")
 
 
 @pytest.mark.parametrize(
@@ -88,7 +99,7 @@ def test_arguments_keep_their_rules() -> None:
         {"type": "a"},
         Event(type="a", token=pydantic.SecretStr("hidden")),
         Event(type="a", more=object()),
-        Event(type="a", color=Color.RED),  # it would come back as a str
+        Event(type="a", color=enum.StrEnum("Local", "RED").RED),  # it would come back as a str
         pydantic.create_model("Local", __base__=Event)(type="a"),
     ],
 )
@@ -108,6 +119,10 @@ def test_what_would_change_or_leak_is_refused(value: Any) -> None:
         {"$model": ["os:system", "hidden"]},
         {"$model": [f"{__name__}:Events", []]},
         {"$model": [":", {}]},
+        {"$fields": {"kind": {"$enum": ["builtins:str", "hidden"]}}},
+        {"$fields": {"kind": {"$enum": ["this:s", "hidden"]}}},
+        {"$fields": {"kind": {"$enum": [f"{__name__}:Color", "hidden"]}}},
+        {"$fields": {"kind": {"$enum": 7}}},
     ],
 )
 def test_a_stored_value_that_doesnt_fit_is_reported_and_imports_nothing(stored: Any) -> None:

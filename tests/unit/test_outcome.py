@@ -317,6 +317,7 @@ def test_state_and_category_values() -> None:
         "timed_out",
         "retried",
         "attempts_exhausted",
+        "abandoned",
         "cancelled",
         "expired",
         "rejected",

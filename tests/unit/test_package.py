@@ -32,4 +32,4 @@ def test_the_documentation_is_a_site_without_warnings(tmp_path: Path) -> None:
     if shutil.which("make") is None:
         pytest.skip("needs make")
     run("make", "docs", folder=ROOT)  # fails at a warning
-    assert (ROOT / "site" / "getting-started" / "index.html").exists()
+    assert (ROOT / "site" / "tutorial" / "first-job" / "index.html").exists()

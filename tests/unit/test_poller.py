@@ -13,10 +13,11 @@ from rowlock.store.probes import Probe
 from rowlock.worker import background_service
 from rowlock.worker.maintenance import poller
 from rowlock.worker.monitoring.events import Events, Hooks
-from rowlock.worker.monitoring.health import Health
+from rowlock.worker.monitoring.health import STUCK_S, Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.timeouts import end_all
 from support.scripted import ScriptedDatabase
+from support.waiting import wait_until_async
 
 POLL_S = 0.25
 
@@ -77,3 +78,18 @@ def test_a_service_in_step_with_the_poller_stops_polling(
         runner.run(run_for_100_polls())
     assert service.rounds <= max_rounds
     assert len(db.called("seconds_until_work")) <= 100
+
+
+async def test_a_service_that_waits_for_the_poller_is_overdue_but_not_stuck() -> None:  # contract: H1
+    db: Any = ScriptedDatabase()
+    beat = Health().beat("idle")
+    service = Idle(db, ServiceHealth(Outage(db, Events(Hooks())), beat), 0, 0.01)
+    service.waits_for_poller = lambda _: True
+    task = asyncio.create_task(service.run())
+    try:
+        await wait_until_async(lambda: beat.at)
+        beat.late_after -= 2 * STUCK_S
+        await wait_until_async(lambda: not beat.report()["stuck"])
+        assert (beat.report()["working"], service.rounds) == (False, 1)
+    finally:
+        await end_all([task])

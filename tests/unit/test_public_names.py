@@ -45,8 +45,8 @@ PUBLIC = {
     """,
     "rowlock.adapters": """
         Host HostedAttempt NotReceivedError PortableError declare_task hosting joined_connection run_worker set_defaults
-        undeclare with_new_key cover_time_limit lease_left_s prepare_process
-        Discarded Lost NOTES_QUEUE Retried TASK_HEADER add_problems unfinished_jobs
+        undeclare with_new_key cover_time_limit lease_left_s outlast_lease since_outage_s prepare_process
+        Discarded Lost NOTES_QUEUE Retried TASK_HEADER add_problems has_unfinished unfinished_jobs
     """,
     "App": """
         status
@@ -128,7 +128,7 @@ def test_the_version_is_that_of_the_project() -> None:
 
 
 def test_the_reference_has_every_name_of_the_package() -> None:
-    page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference/api.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"::: rowlock\.(\w+)", page)) == rowlock.__all__
 
 

@@ -16,19 +16,22 @@ SOURCE = Path(rowlock.__file__).parent
 
 # Each name, with the class or module that defines it or whose code sets it.
 PRIVATE = [
-    ("_has_events", "engine.Connection"),  # store/direct.py: whether a statement has listeners
+    ("_has_events", "engine.Connection"),  # direct.py: whether a statement has listeners
     ("_has_events", "engine.Engine"),
-    ("_handle_dbapi_exception", "engine.Connection"),  # store/direct.py: raises what SQLAlchemy would raise
-    ("_cursor", "connectors.asyncio.AsyncAdapt_dbapi_cursor"),  # store/direct.py: the next result set, on 2.0
+    ("_handle_dbapi_exception", "engine.Connection"),  # direct.py: raises what SQLAlchemy would raise
+    ("_cursor", "connectors.asyncio.AsyncAdapt_dbapi_cursor"),  # direct.py: the next result set, on 2.0
     ("_rows", "connectors.asyncio.AsyncAdapt_dbapi_cursor"),
-    ("_async_soft_close", "connectors.asyncio.AsyncAdapt_dbapi_cursor"),  # store/bridge.py implements it
+    ("_async_soft_close", "connectors.asyncio.AsyncAdapt_dbapi_cursor"),  # bridge.py implements it
     ("await_only", "util"),  # the module is private; it runs sync code on async drivers
     ("greenlet_spawn", "util"),
-    ("_reset_on_return", "pool.Pool"),  # store/engines.py: a copy of the application's pool
-    ("_creator", "pool.Pool"),  # store/engines.py: a deadline for the login
+    ("_reset_on_return", "pool.Pool"),  # engines.py: a copy of the application's pool
+    ("_creator", "pool.Pool"),  # engines.py: a deadline for the login
     ("_invoke_creator", "pool.Pool"),
-    ("_max_overflow", "pool.QueuePool"),
-    ("_EventKey", "event.registry"),  # store/connection_events.py
+    *((name, "pool.Pool") for name in ("_dialect", "_recycle", "_pre_ping")),  # engines.py copies them
+    # pool.py: the methods of a subclass
+    *((name, "pool.Pool") for name in ("_do_get", "_do_return_conn", "_create_connection", "_invalidate")),
+    ("_connection_record", "pool.base._ConnectionFairy"),  # worker_connections.py: checks the kept connection
+    ("_EventKey", "event.registry"),  # connection_events.py
     ("_use_schema_map", "schema.SchemaItem"),  # store/schema.py: exempts tables from `schema_translate_map`
     # store/dialects/postgresql/session.py: no prepared statements behind a pooler
     ("_prepared_statement_cache", "dialects.postgresql.asyncpg.AsyncAdapt_asyncpg_connection"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 
 
 async def test_a_concurrent_close_loses_no_work(tmp_path: Path) -> None:

@@ -41,23 +41,23 @@ class Typed(TypedDict):
 
 
 @app.job(
-    max_attempts=1, timeout=1, name="notify", aliases=("tell",), accepts=((OldNotify, lambda o: Notify(o.number)),)
+    max_attempts=1, timeout=30, name="notify", aliases=("tell",), accepts=((OldNotify, lambda o: Notify(o.number)),)
 )
 def notify(input: Notify) -> None: ...
 
 
-@app.job(max_attempts=1, timeout=1, name="charge")
+@app.job(max_attempts=1, timeout=30, name="charge")
 def charge() -> None:
     raise RuntimeError
 
 
-@app.job(max_attempts=1, timeout=1, name="invoice")
+@app.job(max_attempts=1, timeout=30, name="invoice")
 def send_invoice(order: int) -> None: ...
 
 
-words = app.declare("words", input=Words, max_attempts=1, timeout=1)
-typed = app.declare("typed", input=Typed, max_attempts=1, timeout=1)
-earlier = app.declare("earlier", input=OldNotify, max_attempts=1, timeout=1)
+words = app.declare("words", input=Words, max_attempts=1, timeout=30)
+typed = app.declare("typed", input=Typed, max_attempts=1, timeout=30)
+earlier = app.declare("earlier", input=OldNotify, max_attempts=1, timeout=30)
 
 
 @pytest.fixture
@@ -225,7 +225,7 @@ def test_a_misspelt_field_does_not_pass(t: TestApp) -> None:
 
 def test_a_foreign_job_is_refused(t: TestApp) -> None:
     # contract: X1, Z1
-    other = App().declare("notify", max_attempts=1, timeout=1)
+    other = App().declare("notify", max_attempts=1, timeout=30)
     with pytest.raises(KitValueError, match="isn't in this application"):
         t.refute_enqueued(other)
     stranger: Any = notify.handler

@@ -348,7 +348,7 @@ async def test_an_asgi_application_starts_without_a_worker(app: App, case: TestA
 def test_a_job_cannot_be_called(app: App, case: TestApp) -> None:
     # contract: X4
     job: Any = chain(app)
-    with pytest.raises(DirectCall):
+    with pytest.raises(DirectCall, match=r"\.handler"):
         job()
 
 

@@ -45,7 +45,7 @@ class Project:
     def pytest(self, tests: str, **environment: str) -> str:
         """What pytest prints."""
         self.write("test_newsroom.py", tests)
-        # Named, as looking for plugins takes longer than a test; docs/testing.md and examples/ have it found.
+        # Named, as looking for plugins takes longer than a test; testing.md and examples/ have it found.
         plugin = ("-p", "rowlock.testing.plugin", "--assert=plain")
         environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
         options = ("-rs", "-p", "no:cacheprovider", "-W", "error")

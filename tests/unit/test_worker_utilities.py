@@ -6,8 +6,10 @@ import asyncio
 import contextvars
 import logging
 import threading
+import time
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy.exc import DBAPIError
@@ -15,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock import App, JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.testing import fault
-from rowlock.worker import fault_points
+from rowlock.worker import fault_points, host
 from rowlock.worker.attempts import stray_tasks
 from rowlock.worker.background_service import supervised
 from rowlock.worker.maintenance.announcer import Announcer
@@ -146,20 +148,39 @@ def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
     assert calls == [1]
 
 
-@pytest.mark.parametrize(("errors", "expiries"), [((TimeoutError,), 0), ((OSError, TimeoutError), 1)])
-def test_connections_are_replaced_after_an_outage_unless_the_server_was_only_slow(
-    errors: tuple[type[Exception], ...], expiries: int
-) -> None:
+def test_connections_are_replaced_after_an_outage_only_if_the_server_was_read_only() -> None:
     # contract: K2
     db: Any = ScriptedDatabase()
-    expired: list[bool] = []
-    db.expire_connections = lambda: expired.append(True)
     outage = Outage(db, Events(Hooks()))
-    for kinds in (errors, (TimeoutError,)):
-        for kind in kinds:
-            outage.begun("renewer", kind())
+    for is_read_only in (False, True, False):
+        if is_read_only:
+            db.trust.note_read_only()
+        outage.begun("renewer", OSError())
+        opened_at = time.monotonic()
         outage.worked("renewer")
-    assert len(expired) == expiries
+        assert db.trust.keeps(opened_at, time.monotonic()) is not is_read_only
+
+
+async def test_timeouts_follow_the_time_of_the_latest_answer(monkeypatch: pytest.MonkeyPatch) -> None:  # contract: K2
+    db: Any = ScriptedDatabase()
+    elapsed, timeouts = list[float](), list[float]()
+    db.within = timeouts.append
+    monkeypatch.setattr("rowlock.worker.monitoring.outage.monotonic", lambda: sum(elapsed))
+    health = ServiceHealth(Outage(db, Events(Hooks())), Health().beat("claim"))
+
+    async def take(seconds: float) -> None:
+        elapsed.append(seconds)
+        if seconds >= timeouts[-1]:
+            raise TimeoutError
+
+    for seconds in (4, 15, 0, 0):
+        await health.query(take(seconds))
+    assert timeouts == [10, 20, 30, 10]
+    health.outage.over_since = sum(elapsed) + 1
+    with pytest.raises(TimeoutError) as raised:
+        await health.query(take(20), 20)
+    health.failed(raised.value)
+    assert not health.outage.is_ongoing, "the query was sent during the last outage"
 
 
 def test_the_timeout_doubles_for_a_slow_server_and_resets() -> None:
@@ -307,3 +328,12 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
         [(versions,), *_] = db.called("announce")
         assert [version.job for version in versions] == ["elsewhere"]
         assert len(db.called("runnable_blocked")) == 1  # listed at the start (O3)
+
+
+def test_an_earlier_suspend_does_not_age_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:  # contract: Y16
+    monkeypatch.setattr("rowlock.worker.monitoring.outage.monotonic", lambda: 100.0)
+    monkeypatch.setattr(host, "monotonic", lambda: 3_700.0)  # only the clock of leases counts a suspend
+    monkeypatch.setattr(host, "current", current := Mock())
+    ended = current.get().owner.settler.health.outage = Outage(Mock(), Mock())
+    ended.over_since = 98.0
+    assert host.since_outage_s() == 2.0

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rowlock.store.sessions.file_lock import FileLock
+from rowlock.store.file_lock import FileLock
 from rowlock.worker.claim.transaction_slots import WriterSlot
 
 

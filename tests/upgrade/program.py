@@ -68,6 +68,12 @@ def fulfil(ctx: Context, waits_for: str) -> None:
     effects.append(f"shipped with {receipt}")
 
 
+@app.job(name="book")
+def book(ctx: Context) -> None:
+    ctx.add_compensation("refund", note.prepare("refund"))
+    ctx.sleep("travel", "1d")
+
+
 @app.job(name="nightly", schedule=Cron("0 3 * * *", timezone="Europe/Berlin"))
 def nightly(ctx: Context) -> None:
     effects.append(f"nightly {ctx.run_at:%d %H:%M}")
@@ -84,7 +90,9 @@ def leave_work(t: TestApp) -> None:
         note.using(batch=batch).enqueue("early member")
         note.using(batch=batch, delay="1h").enqueue("late member")
     app.schedules.put("report", note.prepare("report"), Cron("0 8 * * *"))
+    saga = book.enqueue()
     t.drain()
+    t.jobs.cancel(saga.id)
     fulfil.using(key="sent signal").signal(approval, True)
     note.using(key="due").enqueue("due")
     note.using(delay="1h").enqueue("delayed")

@@ -1,4 +1,4 @@
-"""The agents of docs/agents.md, and the replies of real SDKs as results of steps, against a local server.
+"""The agents of agents.md, and the replies of real SDKs as results of steps, against a local server.
 
 The SDKs are imported inside the tests, because that takes seconds.
 """
@@ -19,7 +19,7 @@ from rowlock import App, Context, Published, Signal
 from rowlock.errors import StepError
 from rowlock.testing import TestApp
 from support import pages
-from support.llm import Llm, completion, message, response, serving
+from support.llm import Llm, candidates, completion, message, response, serving
 
 # The SDKs leave the sockets of their clients to the garbage collector.
 pytestmark = [pytest.mark.rest, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -50,7 +50,9 @@ def llm(monkeypatch: pytest.MonkeyPatch) -> Iterator[Llm]:
 @pytest.fixture
 def guide(llm: Llm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], Any]]:
     """Imports a file of the guide."""
-    files = list(pages.blocks((Path(__file__).parents[2] / "docs/agents.md").read_text(encoding="utf-8")))
+    files = list(
+        pages.blocks((Path(__file__).parents[2] / "docs/guides/write-jobs/agents.md").read_text(encoding="utf-8"))
+    )
     for block in files:
         (tmp_path / block.rest).write_text(block.code, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
@@ -103,6 +105,36 @@ def calls_of_sdks() -> dict[str, tuple[dict[str, Any], Any, dict[str, Any], Any]
     }
 
 
+def calls_of_gemini(llm: Llm) -> dict[str, tuple[dict[str, Any], Any, dict[str, Any], Any]]:
+    """Return the same for Google's SDK, whose `parsed` can hold any model, enum or JSON."""
+    from google.genai import Client, types
+
+    llm.client = Client(api_key="none", http_options={"base_url": llm.url})  # it closes when it is collected
+    models, prompt = llm.client.models, {"model": "m", "contents": "hello"}
+    batch = {"name": "batches/b", "metadata": {"state": "BATCH_STATE_PENDING", "createTime": "2030-01-01T00:00:00Z"}}
+
+    def generate(reply: dict[str, Any], schema: Any = None) -> Any:
+        config = schema and {"response_mime_type": "application/json", "response_schema": schema}
+        return reply, models.generate_content, prompt | {"config": config}, types.GenerateContentResponse
+
+    return {
+        "gemini": generate(candidates("hi", {"functionCall": {"name": "refund", "args": {"order": 7}}})),
+        "gemini, a new finish reason": generate(candidates("hi", finish_reason="BORED")),
+        "gemini, a model": generate(candidates(VERDICT), Verdict),
+        "gemini, a list": generate(candidates(f"[{VERDICT}]"), list[Verdict]),
+        "gemini, an enum": generate(candidates('"calm"'), Mood),
+        "gemini, JSON": generate(candidates(VERDICT), {"type": "OBJECT"}),
+        "gemini, vectors": (
+            {"embeddings": [{"values": [0.5]}]},
+            models.embed_content,
+            prompt,
+            types.EmbedContentResponse,
+        ),
+        "gemini, a batch": (batch, llm.client.batches.create, {"model": "m", "src": "files/f"}, types.BatchJob),
+        "gemini, tokens": ({"totalTokens": 1}, models.count_tokens, prompt, types.CountTokensResponse),
+    }
+
+
 def described(value: Any) -> Any:
     """Return the classes and values of a reply, all the way down."""
     if isinstance(value, pydantic.BaseModel):
@@ -110,9 +142,10 @@ def described(value: Any) -> Any:
     return [described(each) for each in value] if isinstance(value, list) else (type(value), value)
 
 
+@pytest.mark.filterwarnings("ignore:BORED is not a valid")
 @pytest.mark.parametrize("form", ["method", "lambda", "annotated", "in a list"])
 def test_a_step_returns_the_reply_of_an_sdk(llm: Llm, form: str) -> None:  # contract: U3
-    app, calls, seen = App("sqlite://", max_attempts=1, timeout=300), calls_of_sdks(), []
+    app, calls, seen = App("sqlite://", max_attempts=1, timeout=300), calls_of_sdks() | calls_of_gemini(llm), []
 
     @app.job(name="ask")
     def ask(ctx: Context, name: str) -> None:

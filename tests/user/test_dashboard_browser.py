@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Access, App, SafeError
+from rowlock import Access, App, Context, Dead, SafeError, Signal
 from rowlock.testing import TestApp
 from support.browser import browser, served
 from support.tenants import Shop
@@ -150,3 +150,65 @@ def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
         page.get_by_role("heading", name=re.compile("All is quiet|Nothing needs you")).wait_for()
         page.close()
     assert sorted(shop.charged) == [(name, order) for name, own in ORDERS.items() for order in own]
+
+
+@pytest.mark.parametrize("payloads", [False, True])
+@pytest.mark.parametrize("act", [False, True])
+def test_find_waiting_orders_and_answer_them(shop: App, chromium: Any, act: bool, payloads: bool) -> None:
+    # contract: D3, D7, U18
+    approved, packed = Signal[bool]("approved"), Signal[None](f"packed {HOSTILE}")
+
+    @shop.job(max_attempts=1, timeout=30, name="shop.refund")
+    def refund() -> None: ...
+
+    @shop.job(max_attempts=3, timeout=30, name="shop.fulfil")
+    def fulfil(ctx: Context, card: str) -> None:
+        ctx.add_compensation("refund", refund.prepare())
+        if not ctx.wait_signal(f"approval {HOSTILE}", approved, timeout="3d"):
+            raise Dead("refused")
+        ctx.wait_signal("packing", packed, timeout="3d")
+
+    page, wrong = chromium.new_page(), list[str]()
+    page.on("console", lambda message: wrong.append(message.text))
+    page.on("pageerror", lambda error: wrong.append(str(error)))
+    dashboard = shop.dashboard(authorize=lambda _: Access("ann", act=act, payloads=payloads))
+
+    def shown(path: str | None = None) -> str:
+        if path:
+            page.goto(url + path)
+        page.wait_for_load_state()
+        return " ".join(page.locator("main").inner_text().split())
+
+    def send(id: int, label: str) -> None:
+        page.goto(f"{url}/jobs/{id}")
+        page.get_by_role("button", name=f"Send {label}").click()
+        assert "was sent" in page.get_by_role("status").inner_text()
+
+    with shop.worker_thread(), served(dashboard) as url:
+        first, second, third = ids = [fulfil.enqueue("secret").id for _ in range(3)]
+        wait_until(lambda: all(shop.jobs.get(id).waits_for for id in ids))
+        shop.steps.signal(third, approved.name, "false")
+        wait_until(lambda: shop.jobs.get(third).compensation == "done")
+        assert "nothing is owed" in shown(f"/jobs/{third}")
+        assert "Attempts at most 3 for each step" in shown()
+        assert page.locator(".why.dead").count() == 0
+
+        page.get_by_role("link", name="Workflows").click()
+        assert f"approval {HOSTILE} waiting for a signal 2" in shown()
+        page.get_by_role("link", name="2", exact=True).click()
+        assert ("secret" in shown(), page.locator("tr[id^=record]").count()) == (payloads, 2)
+        page.go_back()
+        page.locator(".positions time").click()
+        assert "refund only if the job is undone" in shown()
+        assert (page.url, "outstanding" in shown()) == (f"{url}/jobs/{first}", False)
+        if act:
+            send(first, "approved: yes")
+            send(second, "approved: no")
+            wait_until(lambda: "packed" in (shop.jobs.get(first).waits_for or ""))
+            send(first, packed.name)
+            wait_until(lambda: [shop.jobs.get(id).state for id in ids] == ["succeeded", "dead", "dead"])
+            assert "No workflow is under way" in shown("/workflows")
+        else:
+            assert "Send" not in shown()
+        page.close()
+    assert wrong == []

@@ -28,7 +28,7 @@ from support.zygote import Forked, run_python
 
 pytestmark = pytest.mark.rest
 PASSWORD = "a long enough password"
-DOCS = Path(__file__).parents[2] / "docs" / "dashboard.md"
+DOCS = Path(__file__).parents[2] / "docs" / "guides/watch-and-repair/dashboard.md"
 LOGIN = Target("POST", "login", (("name", "ann"), ("password", PASSWORD)))
 
 

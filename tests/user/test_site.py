@@ -30,13 +30,16 @@ def visitor() -> Iterator[Reader]:
 @pytest.mark.parametrize(
     ("query", "page"),
     [
-        ("cron timezone xylophone", "schedules/"),
-        ("How do I get the return value of a task?", "results/"),
-        ("We call an API that allows only 10 requests per second. How should we throttle our tasks?", "limits/"),
-        ("What is the maximum runtime of a task?", "retries/"),  # in the words of how-to.md
-        ("debou", "debounce/"),
-        ("sentyr", "sentry/"),
-        ("<b>(asyncpg*", "transactions/"),
+        ("cron timezone xylophone", "guides/when-jobs-run/schedules/"),
+        ("How do I get the return value of a task?", "guides/write-jobs/results/"),
+        (
+            "We call an API that allows only 10 requests per second. How should we throttle our tasks?",
+            "guides/when-jobs-run/limits/",
+        ),
+        ("What is the maximum runtime of a task?", "guides/write-jobs/retries/"),  # in the words of how-to.md
+        ("debou", "guides/when-jobs-run/debounce/"),
+        ("sentyr", "guides/watch-and-repair/sentry/"),
+        ("<b>(asyncpg*", "guides/write-jobs/transactions/"),
     ],
 )
 def test_the_search_needs_neither_every_word_nor_exact_ones(visitor: Reader, query: str, page: str) -> None:
@@ -45,7 +48,7 @@ def test_the_search_needs_neither_every_word_nor_exact_ones(visitor: Reader, que
 
 
 def test_a_hit_shows_the_words_and_leads_to_its_section(visitor: Reader) -> None:
-    visitor.open("steps/")
+    visitor.open("guides/write-jobs/steps/")
     first = visitor.search("memory leaks")[0]
     assert set(" ".join(visitor.hits.first.locator("mark").all_inner_texts()).split()) == {"memory", "leak"}
     visitor.page.keyboard.press("Enter")
@@ -54,11 +57,12 @@ def test_a_hit_shows_the_words_and_leads_to_its_section(visitor: Reader) -> None
 
 def test_llms_txt_leads_to_every_page_as_markdown() -> None:
     pages = re.findall(r"^- \[.+?\]\((.+?)\)", (SITE / "llms.txt").read_text(encoding="utf-8"), re.MULTILINE)
-    assert sorted(pages) == sorted(path.name for path in (SITE.parent / "docs").glob("*.md"))
+    docs = SITE.parent / "docs"
+    assert sorted(pages) == sorted(path.relative_to(docs).as_posix() for path in docs.rglob("*.md"))
     for page in pages:
         text = (SITE / page).read_text(encoding="utf-8")
         assert text.startswith("# "), page
         assert not re.search(r"<!-- docs:|^::: ", text, re.MULTILINE), page
         links = re.findall(r"\]\((?!https?:|#)([^)#\s]+)", re.sub(r"```.*?```|`[^`]*`", "", text, flags=re.DOTALL))
-        assert [link for link in links if not (SITE / link).is_file()] == [], page
-    assert "Run a worker on the running event loop" in (SITE / "api.md").read_text(encoding="utf-8")
+        assert [link for link in links if not ((SITE / page).parent / link).is_file()] == [], page
+    assert "Run a worker on the running event loop" in (SITE / "reference/api.md").read_text(encoding="utf-8")

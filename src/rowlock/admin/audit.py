@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from rowlock.admin.filters import checked_after, checked_by, checked_limit
-from rowlock.databases import pick
 from rowlock.errors import ArgumentError
 from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import pick
 from rowlock.worker.application import AppView
 
 

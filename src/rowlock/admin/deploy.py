@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.store import payload_schemas
 from rowlock.store.admin.runnable import own_jobs
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of, start_refusals

@@ -1,4 +1,4 @@
-"""The rules that decide what is wrong in one database. `docs/status.md` lists them."""
+"""The rules that decide what is wrong in one database. `docs/guides/watch-and-repair/status.md` lists them."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.failures import Failure, failures
 from rowlock.store.admin.stalled import MAX_FOUND, due_versions, held_locks, overruns, parked_jobs
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
+from rowlock.store.sql_context import database_now
 from rowlock.worker.application import AppView
 
 GRACE = timedelta(seconds=10)
@@ -52,6 +52,8 @@ class Diagnosis:
         self._parked = parked_jobs(conn, db, self._now) if any(each.pending.due for each in self.queues) else []
         self.slots = workers.live_slots(self.workers)
         self._served = set(self.slots)
+        tables = ["rowlock_job", *(each.table.rpartition(".")[2] for each in self.queues if each.table)]
+        self._vacuum_blocker = db.dialect.catalog.vacuum_blocker(conn, tables, min(GRACE, max_wait))
 
     def problems(self) -> Iterator[Problem]:
         """Apply all rules."""
@@ -59,6 +61,10 @@ class Diagnosis:
         waiting = {each.name for each in self.queues if each.pending.due and not (each.paused_at or each.table)}
         causes = [*self._missing_commands(waiting), *islice(self._held_by_sessions(), MAX_FOUND)]
         yield from causes
+        if self._vacuum_blocker:
+            summary = f"Vacuum can't remove dead rows because of {self._vacuum_blocker}"
+            advice = "Claims slow down until that ends. End the transaction or the standby's query, or free the slot."
+            yield Problem(ProblemKind.HELD_VACUUM, summary, advice, needs_attention=False)
         for queue in self.queues:
             is_explained = any(each.queue == queue.name for each in causes)
             found = [*(() if is_explained else self._waiting(queue)), *(self._table(queue) if queue.table else ())]
@@ -177,6 +183,8 @@ class Diagnosis:
         if causes.total() >= queue.pending.due / 2:
             waiting = ", ".join(f"{jobs:,} for {cause}" for cause, jobs in causes.most_common(MAX_FOUND))
             return f"More workers won't help, because jobs are waiting for locks or limits: {waiting}."
+        if self._vacuum_blocker:
+            return f"First look at {self._vacuum_blocker}. It holds back vacuum, which slows every claim."
         if not queue.table and queue.running < slots / 2:
             explain = f"`{self._db.program} jobs explain` says what a job waits for"
             return f"The queue uses only {queue.running} of {counted(slots, 'slot')}. {explain}."
@@ -248,7 +256,8 @@ class Diagnosis:
 
     def _failure_rates(self) -> Iterator[Problem]:
         tables = {each.name: each for each in self.queues if each.table}
-        unresolved = {each.job for each in self.failures} | {name for name, each in tables.items() if each.counts}
+        unresolved = {each.job for each in _unresolved(self.failures)}
+        unresolved |= {name for name, each in tables.items() if each.counts}
         failing = [job for job in {each.job for each in self._totals if each.failed} if _is_high(*self._attempts(job))]
         if not failing and _is_high(*self._attempts(None)):
             yield self._failure_rate(None, unresolved=bool(unresolved))
@@ -263,7 +272,7 @@ class Diagnosis:
         return Problem(
             ProblemKind.FAILURE_RATE,
             f"{failed:,} of {failed + succeeded:,} recent attempts{f' of {job}' if job else ''} failed",
-            "None of these jobs is retrying or dead now. The workers' logs have the errors." if recovered else advice,
+            "None of these jobs needs a retry now. The workers' logs have the errors." if recovered else advice,
             ("jobs", "list", *(("--job", job) if job else ())),
             needs_attention=not recovered,
             count=failed,
@@ -298,12 +307,21 @@ def dead_letters(groups: Sequence[Failure]) -> Iterator[Problem]:
     if blocked := [each for each in groups if each.state is State.BLOCKED]:
         advice = "Deploy code that can run them, then replay them. Or purge them."
         yield of_groups(ProblemKind.BLOCKED, blocked, advice)
-    if dead := [each for each in groups if each.state is State.DEAD]:
+    if _unresolved(dead := [each for each in groups if each.state is State.DEAD]):
         yield of_groups(ProblemKind.DEAD, dead, "Fix the cause, then replay them. Or purge them.")
+    elif dead:
+        advice = "Their work has been compensated, so nothing is left to fix. You can purge them."
+        yield replace(of_groups(ProblemKind.DEAD, dead, advice), needs_attention=False)
+
+
+def _unresolved(groups: Sequence[Failure]) -> list[Failure]:
+    """Return the groups without their compensated jobs. Declined orders must not hide a real failure."""
+    return [replace(it, count=it.count - it.compensated, compensated=0) for it in groups if it.count > it.compensated]
 
 
 def of_groups(kind: ProblemKind, groups: Sequence[Failure], advice: str, *, where: str = "") -> Problem:
     """Summarize the failure groups of one state, and name the largest."""
+    groups = _unresolved(groups) or groups
     count, largest = sum(each.count for each in groups), max(groups, key=attrgetter("count"))
     cause = (largest.error or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
     share = "" if len(groups) == 1 else f"{largest.count:,} of them "

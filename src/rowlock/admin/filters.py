@@ -25,6 +25,8 @@ class ActionOptions(TypedDict, total=False):
     """The person or program that makes the change, for the audit log. At most 255 bytes."""
     database: str | None
     """The name of a configured database. Optional if there is only one, or one named "default"."""
+    detached: bool
+    """Join no transaction, and commit at once."""
 
 
 class ChangeOptions(JobFilter, ActionOptions, total=False):
@@ -37,7 +39,7 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
     dry_run: bool
     """Change nothing, and return what would be changed."""
     force: bool
-    """Let a cancel, a purge or a restart drop outstanding compensations, so that they never run."""
+    """Let a cancel, a purge or a restart drop compensations, override a point of no return, or interrupt a step."""
     progress: Callable[[int], object] | None
     """Called after each step of 200 jobs with the number changed so far. If it raises, the change stops there."""
 
@@ -45,6 +47,10 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
 class UpdateOptions(ActionOptions, total=False):
     """The options of `app.jobs.update`. None keeps the job's value."""
 
+    key: str | None
+    """Instead of an id, the key of a pending job."""
+    job: str | None
+    """With `key`, the job's name. It is required if several jobs have the key."""
     run_at: datetime | None
     """When the job is due: a datetime with a time zone. A time in the past means now."""
     delay: Duration | None

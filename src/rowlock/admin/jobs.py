@@ -20,8 +20,6 @@ from rowlock.admin.filters import (
     checked_max,
     checked_timeout,
 )
-from rowlock.connections import Async, Sync, arun, run
-from rowlock.databases import pick
 from rowlock.errors import ArgumentError, EnqueueValueError
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import read_options
@@ -42,12 +40,14 @@ from rowlock.store.admin.rerun import Rerun
 from rowlock.store.admin.run_now import RunNow
 from rowlock.store.admin.runnable import Known, ReplayRunnable
 from rowlock.store.admin.scan import scan
-from rowlock.store.admin.update import Update
-from rowlock.store.database import Database
-from rowlock.store.db import in_snapshot
+from rowlock.store.admin.update import Update, find_one
+from rowlock.store.connections.caller import Async, Sync, Write
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import Operation
+from rowlock.store.connections.registry import pick
 from rowlock.store.failed_attempts import FailedAttempt, last_of
-from rowlock.store.operation import Operation
 from rowlock.store.payload_schemas import with_schemas
+from rowlock.store.sql_context import in_snapshot
 from rowlock.store.types import JobVersion
 from rowlock.worker.application import AppView
 from rowlock.worker.registry import KnownVersions
@@ -79,7 +79,8 @@ class StoredJobs:
     """The stored jobs of an application: `app.jobs`.
 
     The methods that change jobs take one job by its `id`, or all that match every given filter, oldest
-    first and 200 in a transaction. An id can also be a string of digits, such as that of a Django task's result.
+    first. They join your transaction as an enqueue does. Without one, they commit after every 200 jobs. An id can also
+    be a string of digits, such as that of a Django task's result.
     """
 
     def __init__(self, app: AppView) -> None:
@@ -238,8 +239,9 @@ class StoredJobs:
             runnable: Select only blocked jobs that this program can now run, as after a deploy. They keep their attempt
                 counts and expiry. This needs no other filter.
             restart: Delete the jobs' saved steps, signals and published values, so that every step runs again, with
-                a higher `run_number`. A job that has compensated needs this.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+                a higher `run_number`. A saga that has compensated needs this. It is refused for that saga's children,
+                and if the saga has continued as new, because they would skip the work that was undone.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
             **options: The filters and other options of `ChangeOptions`.
 
         Returns:
@@ -253,10 +255,8 @@ class StoredJobs:
             InvalidState: The state of the job with this `id` doesn't allow it.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
-        return run(
-            *self._change(Action.REPLAY, id, runnable=runnable, restart=restart, **options),
-            connection,
-            who="jobs.replay",
+        return self._change(Action.REPLAY, id, runnable=runnable, restart=restart, **options).run(
+            connection, "jobs.replay"
         )
 
     async def areplay(
@@ -269,10 +269,8 @@ class StoredJobs:
         **options: Unpack[ChangeOptions],
     ) -> BulkResult:
         """`replay` for async code, with the same arguments, result and errors."""
-        return await arun(
-            *self._change(Action.REPLAY, id, runnable=runnable, restart=restart, **options),
-            connection,
-            who="jobs.areplay",
+        return await self._change(Action.REPLAY, id, runnable=runnable, restart=restart, **options).arun(
+            connection, "jobs.areplay"
         )
 
     def purge(
@@ -282,7 +280,7 @@ class StoredJobs:
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
             **options: The filters and other options of `ChangeOptions`.
 
         Returns:
@@ -293,13 +291,13 @@ class StoredJobs:
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it.
         """
-        return run(*self._change(Action.PURGE, id, **options), connection, who="jobs.purge")
+        return self._change(Action.PURGE, id, **options).run(connection, "jobs.purge")
 
     async def apurge(
         self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """`purge` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.PURGE, id, **options), connection, who="jobs.apurge")
+        return await self._change(Action.PURGE, id, **options).arun(connection, "jobs.apurge")
 
     def run_now(
         self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
@@ -310,7 +308,7 @@ class StoredJobs:
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
             **options: The filters and other options of `ChangeOptions`.
 
         Returns:
@@ -321,35 +319,37 @@ class StoredJobs:
             NotFound: There is no job with this `id`.
             InvalidState: The job with this `id` isn't pending, or is due already.
         """
-        return run(*self._change(Action.RUN_NOW, id, **options), connection, who="jobs.run_now")
+        return self._change(Action.RUN_NOW, id, **options).run(connection, "jobs.run_now")
 
     async def arun_now(
         self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """`run_now` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.RUN_NOW, id, **options), connection, who="jobs.arun_now")
+        return await self._change(Action.RUN_NOW, id, **options).arun(connection, "jobs.arun_now")
 
-    def update(self, id: int | str, *, connection: Sync | None = None, **options: Unpack[UpdateOptions]) -> None:
+    def update(
+        self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[UpdateOptions]
+    ) -> None:
         """Reschedule a pending job, or change its priority. It keeps its id, key and attempt count.
 
         Args:
-            id: The job's id, as in `Enqueued`.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            id: The job's id, as in `Enqueued`. Leave it out to select the job by `key`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
             **options: `run_at` or `delay`, `priority`, and the other options of `UpdateOptions`.
 
         Raises:
             ArgumentError: An option is invalid, or there is nothing to change.
-            NotFound: There is no job with this `id`.
+            NotFound: There is no job with this `id`, or no pending or running one with this `key`.
             InvalidState: The job isn't pending, or is debounced. A new time is also refused if the job waits in a step,
                 or would expire before then.
         """
-        run(*self._update(id, **options), connection, who="jobs.update")
+        self._update(id, **options).run(connection, "jobs.update")
 
     async def aupdate(
-        self, id: int | str, *, connection: Async | None = None, **options: Unpack[UpdateOptions]
+        self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[UpdateOptions]
     ) -> None:
         """`update` for async code, with the same arguments and errors."""
-        await arun(*self._update(id, **options), connection, who="jobs.aupdate")
+        await self._update(id, **options).arun(connection, "jobs.aupdate")
 
     def rerun(
         self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
@@ -357,10 +357,11 @@ class StoredJobs:
         """Run succeeded jobs again, as new jobs that are due now and belong to no batch.
 
         Arguments, key, queue, priority, headers, lock and limit are copied. `dedupe_for` doesn't prevent a rerun.
+        A job that has continued as new is refused, because its first arguments are gone.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
             **options: The filters and other options of `ChangeOptions`.
 
         Returns:
@@ -372,13 +373,13 @@ class StoredJobs:
             InvalidState: The job with this `id` hasn't succeeded, or has `drop_arguments`. A filter skips such jobs.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
-        return run(*self._change(Action.RERUN, id, **options), connection, who="jobs.rerun")
+        return self._change(Action.RERUN, id, **options).run(connection, "jobs.rerun")
 
     async def arerun(
         self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """`rerun` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.RERUN, id, **options), connection, who="jobs.arerun")
+        return await self._change(Action.RERUN, id, **options).arun(connection, "jobs.arerun")
 
     @overload
     def cancel(self, id: int | str, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> State: ...
@@ -393,13 +394,16 @@ class StoredJobs:
         handler. It sees this within one poll: `ctx.stopping` is set, and an async handler is cancelled at its next
         await. The job is then cancelled and never tried again, unless the handler has completed its work.
 
-        While a job has compensations, neither it nor its descendants are interrupted. They stop at their next step.
-        The job then stays pending until its compensations have run. It can also be cancelled while it is dead or
-        blocked, by its id or key, or with a filter by that state. Cancelling a job again changes nothing.
+        Without `force`, a job with steps and a saga's descendants aren't interrupted. They stop at their next step.
+        A saga then stays pending until its compensations have run. It can also be cancelled while it is dead or
+        blocked, by its id or key, or with a filter by that state. Repeating a cancel changes nothing.
+
+        Past its point of no return, a job is cancelled only with `force`. A key or a filter skips it, and counts it in
+        `refused`. A request that commits just after a running job has passed the point is discarded and logged.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
             **options: The filters and other options of `ChangeOptions`.
 
         Returns:
@@ -409,10 +413,10 @@ class StoredJobs:
         Raises:
             ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
             NotFound: There is no job with this `id`.
-            InvalidState: The state of the job with this `id` doesn't allow it, or it is a compensation.
-            KeyTaken: The job with this `id` is dead or blocked, and another active job has its key.
+            InvalidState: The state of the job with this `id` doesn't allow it, or it is a compensation, or it has
+                passed its point of no return, or a live worker has abandoned its handler.
         """
-        return run(*self._change(Action.CANCEL, id, **options), connection, who="jobs.cancel")
+        return self._change(Action.CANCEL, id, **options).run(connection, "jobs.cancel")
 
     @overload
     async def acancel(
@@ -424,7 +428,7 @@ class StoredJobs:
         self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> State | BulkResult:
         """`cancel` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(Action.CANCEL, id, **options), connection, who="jobs.acancel")
+        return await self._change(Action.CANCEL, id, **options).arun(connection, "jobs.acancel")
 
     # --- helpers ------------------------------------------------------------------------------------------
 
@@ -438,22 +442,32 @@ class StoredJobs:
 
     def _update(
         self,
-        id: int | str,
+        id: int | str | None,
         *,
+        key: str | None = None,
+        job: str | None = None,
         run_at: datetime | None = None,
         delay: Duration | None = None,
         priority: int | None = None,
         by: str | None = None,
         database: str | None = None,
-    ) -> tuple[Database, Operation[BulkResult]]:
+        detached: bool = False,
+    ) -> Write[BulkResult]:
         try:
             new = read_options({"run_at": run_at, "delay": delay, "priority": priority}, max_timeout=timedelta.max)
         except EnqueueValueError as error:
             raise ArgumentError(str(error)) from None
         if not new:
             raise ArgumentError("There is nothing to update. Pass a new time, a delay or a priority.")
-        db = self._database(database)
-        return db, bulk.one(Update(db, **new), checked_id(id), by=checked_by(by), **new)
+        if (id is None) is (key is None) or (key is None and job is not None):
+            raise ArgumentError("update() changes one job. Pass either its id, or key= with an optional job=.")
+        db, by = self._database(database), checked_by(by)
+
+        def operation() -> Operation[BulkResult]:
+            found = (yield from find_one(db, checked_filter(job=job, key=key))) if id is None else checked_id(id)
+            return (yield from bulk.one(Update(db, **new), found, by=by, **new))
+
+        return Write(self._app._binding, db, operation(), detached)
 
     def _changing(
         self, action: Action, db: Database, wanted: Filter, *, runnable: bool, restart: bool, force: bool
@@ -483,9 +497,10 @@ class StoredJobs:
         progress: ProgressCallback | None = None,
         by: str | None = None,
         database: str | None = None,
+        detached: bool = False,
         **filter: Unpack[JobFilter],
-    ) -> tuple[Database, Operation[Any]]:
-        """Check the options that all changes share. Returns the operation, and the database that it is for."""
+    ) -> Write[Any]:
+        """Check the options that all changes share."""
         db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
         by, limit = checked_by(by), checked_max(limit)
         if progress is not None and not callable(progress):
@@ -504,13 +519,16 @@ class StoredJobs:
             raise ArgumentError(
                 f"{action}() needs an id or a filter. To select all {state} jobs, pass state={state.value!r}."
             )
+        write = partial(Write[Any], self._app._binding, db, detached=detached)
         if action is Action.CANCEL:
             if id is None:
-                return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, force=force, progress=progress)
-            return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run, force=force)
+                return write(
+                    cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, force=force, progress=progress)
+                )
+            return write(cancel_one(db, checked_id(id), by=by, dry_run=dry_run, force=force))
         changing = self._changing(action, db, wanted, runnable=runnable, restart=restart, force=force)
         if id is None:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:
             operation = bulk.one(changing, checked_id(id), dry_run=dry_run, by=by)
-        return db, operation if action in _CHANGES else with_schemas(db, operation)
+        return write(operation if action in _CHANGES else with_schemas(db, operation))

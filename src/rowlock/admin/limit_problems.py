@@ -12,8 +12,8 @@ from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.validation import counted
 from rowlock.store.admin.stalled import Parked
-from rowlock.store.db import SqlContext
 from rowlock.store.jobs.capacity import LimitValues, read_numbers
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.workers import serving
 
 

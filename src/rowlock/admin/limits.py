@@ -6,15 +6,13 @@ from collections.abc import Mapping
 from typing import Unpack
 
 from rowlock.admin.filters import ActionOptions, checked_by, checked_number
-from rowlock.connections import Async, Sync, arun, run
-from rowlock.databases import pick
 from rowlock.errors import ArgumentError
 from rowlock.model.limits import CONCURRENCY_MAX, RATE_MAX
 from rowlock.store.admin import limits
 from rowlock.store.admin.limits import LimitInfo
-from rowlock.store.database import Database
-from rowlock.store.db import in_snapshot
-from rowlock.store.operation import Operation
+from rowlock.store.connections.caller import Async, Sync, Write
+from rowlock.store.connections.registry import pick
+from rowlock.store.sql_context import in_snapshot
 from rowlock.worker.application import AppView
 
 _DECLARED = {"set_concurrency": None, "set_rate": None}
@@ -51,14 +49,14 @@ class Limits:
             name: The limit's name.
             concurrency: The maximum number of jobs that run at the same time, 0..10,000.
             rate: The maximum number of jobs that start in the declared window, 0..1,000,000.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Raises:
             NotFound: No worker has declared this limit.
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        run(*self._set(name, concurrency, rate, **options), connection, who="limits.set")
+        self._set(name, concurrency, rate, **options).run(connection, "limits.set")
 
     async def aset(
         self,
@@ -70,28 +68,28 @@ class Limits:
         **options: Unpack[ActionOptions],
     ) -> None:
         """`set` for async code, with the same arguments, result and errors."""
-        await arun(*self._set(name, concurrency, rate, **options), connection, who="limits.aset")
+        await self._set(name, concurrency, rate, **options).arun(connection, "limits.aset")
 
     def reset(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
         """Remove a limit's override, so that its declared values apply again.
 
         Args:
             name: The limit's name.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Raises:
             NotFound: No worker has declared this limit.
         """
-        run(*self._change(name, _DECLARED, **options), connection, who="limits.reset")
+        self._change(name, _DECLARED, **options).run(connection, "limits.reset")
 
     async def areset(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> None:
         """`reset` for async code, with the same arguments, result and errors."""
-        await arun(*self._change(name, _DECLARED, **options), connection, who="limits.areset")
+        await self._change(name, _DECLARED, **options).arun(connection, "limits.areset")
 
     def _set(
         self, name: str, concurrency: int | None, rate: int | None, **options: Unpack[ActionOptions]
-    ) -> tuple[Database, Operation[None]]:
+    ) -> Write[None]:
         given = {"concurrency": (concurrency, CONCURRENCY_MAX), "rate": (rate, RATE_MAX)}
         numbers = {
             f"set_{what}": checked_number(number, what=what, high=high)
@@ -103,7 +101,13 @@ class Limits:
         return self._change(name, numbers, **options)
 
     def _change(
-        self, name: str, numbers: Mapping[str, int | None], *, by: str | None = None, database: str | None = None
-    ) -> tuple[Database, Operation[None]]:
+        self,
+        name: str,
+        numbers: Mapping[str, int | None],
+        *,
+        by: str | None = None,
+        database: str | None = None,
+        detached: bool = False,
+    ) -> Write[None]:
         db = pick(self._app.databases, database)
-        return db, limits.change(db, name, numbers, by=checked_by(by))
+        return Write(self._app._binding, db, limits.change(db, name, numbers, by=checked_by(by)), detached)

@@ -10,14 +10,14 @@ from typing import Unpack
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import ActionOptions, checked_by, checked_queue
-from rowlock.connections import Async, Sync, arun, run
-from rowlock.databases import pick
 from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import State
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import Count, Survey, survey
-from rowlock.store.database import Database
-from rowlock.store.operation import Operation
+from rowlock.store.connections.caller import Async, Sync, Write
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import Operation
+from rowlock.store.connections.registry import pick
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.registry import slots_of
@@ -69,8 +69,8 @@ class Queues:
 
         Args:
             name: The queue's name. It can belong to another program.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Returns:
             False if it was paused already.
@@ -78,19 +78,19 @@ class Queues:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        return run(*self._change(pause.pause, name, **options), connection, who="queues.pause")
+        return self._change(pause.pause, name, **options).run(connection, "queues.pause")
 
     async def apause(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`pause` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(pause.pause, name, **options), connection, who="queues.apause")
+        return await self._change(pause.pause, name, **options).arun(connection, "queues.apause")
 
     def resume(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Resume a paused queue. Workers notice it at their next poll.
 
         Args:
             name: The queue's name. It can belong to another program.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Returns:
             False if the queue wasn't paused.
@@ -98,11 +98,11 @@ class Queues:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        return run(*self._change(pause.resume, name, **options), connection, who="queues.resume")
+        return self._change(pause.resume, name, **options).run(connection, "queues.resume")
 
     async def aresume(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`resume` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(pause.resume, name, **options), connection, who="queues.aresume")
+        return await self._change(pause.resume, name, **options).arun(connection, "queues.aresume")
 
     def list(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[QueueInfo, ...]:
         """Return the queues that this program serves, that have jobs or are paused, and its subscriptions.
@@ -114,10 +114,16 @@ class Queues:
         return pick(self._app.databases, database).run(self._list, states)
 
     def _change(
-        self, change: Callable[..., Operation[bool]], name: str, *, by: str | None = None, database: str | None = None
-    ) -> tuple[Database, Operation[bool]]:
+        self,
+        change: Callable[..., Operation[bool]],
+        name: str,
+        *,
+        by: str | None = None,
+        database: str | None = None,
+        detached: bool = False,
+    ) -> Write[bool]:
         db = pick(self._app.databases, database)
-        return db, change(db, checked_queue(name), by=checked_by(by))
+        return Write(self._app._binding, db, change(db, checked_queue(name), by=checked_by(by)), detached)
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         with db.snapshot(conn):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Self
 
 from rowlock.errors import DatabaseError
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 

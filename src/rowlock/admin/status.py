@@ -15,16 +15,16 @@ from rowlock.admin.schemas.problems import merge_problems
 from rowlock.admin.schemas.scope import all_schemas
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.unreadable_rows import unreadable_rows
-from rowlock.databases import pick, pick_all
 from rowlock.errors import ArgumentError, DatabaseUnavailable
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span
 from rowlock.store.admin.failures import Failure
-from rowlock.store.database import Database
-from rowlock.store.db import with_lock_timeout
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import pick, pick_all
 from rowlock.store.row_format import MAX_CHECKED
+from rowlock.store.sql_context import with_lock_timeout
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.monitoring.error_log import describe_error

@@ -10,7 +10,7 @@ from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.validation import counted
 from rowlock.store import history, payload_schemas, workers
 from rowlock.store.admin import audit
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs import capacity, wait_lists
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rowlock.databases import pick
 from rowlock.store import workers
-from rowlock.store.db import in_snapshot
+from rowlock.store.connections.registry import pick
+from rowlock.store.sql_context import in_snapshot
 from rowlock.store.workers import WorkerInfo
 from rowlock.worker.application import AppView
 

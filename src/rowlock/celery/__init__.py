@@ -22,6 +22,7 @@ def attach(celery: Celery, app: App | None = None, *, event_broker: str | None =
     setting `job.timeout_max_ms` becomes a day.
 
     A later Celery application with the same name replaces this one, so an application factory can call it each time.
+    Create any other one with `set_as_current=False`, or else sending a `shared_task` raises `DeclarationError`.
 
     Args:
         celery: The Celery application.

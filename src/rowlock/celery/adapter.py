@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial, wraps
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
-from celery import Celery
+from celery import Celery, _state
 
 import rowlock
 import rowlock.django
@@ -15,7 +15,7 @@ from rowlock.celery import checks, internals, results, settings, transport
 from rowlock.celery.chords import stuck_chords
 from rowlock.celery.control import Control
 from rowlock.celery.message import Stored
-from rowlock.celery.move import move
+from rowlock.celery.move import move, stranded
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.runner import Runner
@@ -77,6 +77,7 @@ class Adapter:
         vars(celery).pop("control", None)
         # A thread without a current application would create a new one, which publishes to amqp://localhost.
         celery.set_default()
+        _guard_other_applications()
 
     def connected(self) -> Adapter:
         """Return this adapter with all of its parts. In a Django project, this needs the settings."""
@@ -99,6 +100,7 @@ class Adapter:
         app.on_load(self._load)
         adapters.add_problems(app, lambda database: stuck_chords(self.celery, app, database))
         self.move = partial(move, self.publisher)
+        self.stranded = partial(stranded, self.jobs)
         _by_app[id(app)] = self
 
     def _load(self) -> None:
@@ -113,6 +115,8 @@ class Adapter:
         if is_first:
             internals.warn_of_newer()
             settings.warn_of_ignored(celery)
+            if celery.conf.worker_send_task_events or celery.conf.task_send_sent_event:
+                checks.warn_of_dropped_events(celery)
             limits = {f"The time limit of task {name!r}": task.time_limit for name, task in celery.tasks.items()}
             default = celery.conf.task_time_limit
             own = {what: limit for what, limit in limits.items() if limit != default}
@@ -120,6 +124,31 @@ class Adapter:
 
     def _run(self, ctx: rowlock.Context, stored: Stored) -> object:
         return self.runner.run(ctx, stored)
+
+
+@cache
+def _guard_other_applications() -> None:
+    """Refuse to send an attached application's task through another one that has become current.
+
+    `shared_task` and `signature` use the current application, and each `Celery(…)` makes itself that. A receiver of
+    `before_task_publish` couldn't refuse, because Celery swallows its exceptions.
+    """
+    send_task: Any = Celery.send_task
+
+    @wraps(send_task)
+    def guarded(self: Any, name: str, *args: Any, **options: Any) -> Any:
+        if "rowlock" not in vars(self) and self is _state.get_current_app():
+            # Another service's worker makes its own application the default, and may send whatever it likes.
+            main: Any = next((each.celery for each in _by_app.values() if each.step), _state.default_app)
+            is_ours = "rowlock" in vars(main) and name in main.tasks and not name.startswith("celery.")
+            if is_ours and not str(self.conf.broker_write_url).startswith("memory:"):  # as in Celery's test fixtures
+                raise DeclarationError(
+                    f"The task {name!r} would go to the broker of {self!r} instead of Rowlock, because that "
+                    "application has become Celery's current one. Create it with set_as_current=False."
+                )
+        return send_task(self, name, *args, **options)
+
+    cast("Any", Celery).send_task = guarded
 
 
 def _import_tasks(celery: Any) -> None:

@@ -35,6 +35,12 @@ def warn_of_long_limits(jobs: TaskJobs, limits: dict[str, float | None]) -> None
             )
 
 
+def warn_of_dropped_events(celery: Any) -> None:
+    """Warn if the events that the program has asked for have no broker."""
+    if celery.connection_for_write().transport_options["events"] is None:
+        log.warning("Task events are on, but Rowlock drops them. Pass event_broker to attach(), or turn them off.")
+
+
 def slots_of(worker: Any, jobs: TaskJobs) -> int:
     """Return how many tasks a worker's pool runs at once. Raises DeclarationError if its options can't work."""
     pools = {each.__module__.removeprefix("celery.concurrency.") for each in type(worker.pool).__mro__}
@@ -42,6 +48,8 @@ def slots_of(worker: Any, jobs: TaskJobs) -> int:
         raise DeclarationError(f"Rowlock can't use the pool {type(worker.pool).__module__!r}. {_USE_OTHER_POOL}")
     if worker.time_limit != jobs.celery.conf.task_time_limit:
         warn_of_long_limits(jobs, {"--time-limit": worker.time_limit})
+    if worker.task_events and not worker.app.conf.worker_send_task_events:  # the option -E
+        warn_of_dropped_events(worker.app)
     slots = 1 if "solo" in pools else worker.max_concurrency or worker.concurrency
     if slots > MAX_SLOTS:
         log.warning("A worker can run at most %d tasks at once, not %d. Start more workers.", MAX_SLOTS, slots)
@@ -67,6 +75,9 @@ def _problems(celery: Any) -> Iterator[str]:
                 f"The bootstep {step.__name__} consumes messages that aren't tasks, which Rowlock doesn't store. Run "
                 "that consumer in a process of its own, with a connection to its broker."
             )
+    for name, task in celery.tasks.items():
+        if symbol_by_name(task.Strategy) is not symbol_by_name("celery.worker.strategy:default"):
+            yield f"The task {name!r} has its own Strategy, which Rowlock can't run. Make it an ordinary task."
     if conf.task_protocol != 2:
         yield f"task_protocol is {conf.task_protocol}. Set it to 2, the default."
     for queue in celery.amqp.queues.values():

@@ -119,7 +119,7 @@ class Control(control.Control):
                     "args": stored.args,
                     "kwargs": stored.kwargs,
                     "hostname": of.node,
-                    "eta": record.run_at.isoformat(),
+                    "eta": record.run_at and record.run_at.isoformat(),
                     "time_start": record.claimed_at.timestamp() if is_running and record.claimed_at else None,
                     "acknowledged": is_running,
                     "delivery_info": {

@@ -151,6 +151,7 @@ class Engine:
                 with suppress(Empty):
                     return answer.get(timeout=WATCH_S)
                 beats.lease_end[slot] = _lease_end(ctx)
+                beats.outage_end[slot] = min(beats.lease_end[slot], monotonic() - adapters.since_outage_s())
                 # The main process writes the flag and then reads the clock, so it can't start what is taken back here.
                 if monotonic() > receive_by and not beats.received[slot]:
                     self._end(delivery.tag, Ended("unstarted"))

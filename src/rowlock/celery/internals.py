@@ -17,10 +17,11 @@ TESTED = (5, 7)
 INTERNALS = {
     "billiard.pool:ApplyResult": "_accepted _time_accepted _write_to",
     "billiard.pool:Pool": "_cache",
+    "celery._state": "default_app get_current_app",
     "celery.app.amqp:AMQP": "_producer_pool",
     "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",
     "celery.app.base:Celery": "_fixups _get_backend _pool control control_cls connection_for_read connection_for_write"
-    " producer_or_acquire",
+    " producer_or_acquire send_task",
     "celery.app.trace": "build_tracer",
     "celery.backends.base:BaseBackend": "apply_chord iter_native mark_as_done on_chord_part_return wait_for_pending",
     "celery.canvas:Signature": "apply_async delay",  # the publisher looks for these on the stack

@@ -66,6 +66,8 @@ class Sender:
     """A list collects what Celery sends on the task's behalf, with the keys, until the task has ended."""
     patience_s: float
     """How long a message waits for the database."""
+    outage_end: Callable[[], float]
+    """Returns when the worker last saw an outage. The patience counts from then, so a chain outlasts the outage."""
     sent: Counter[str] = field(default_factory=Counter[str])
     retry: tuple[str, str] | None = None
     """The name and the key of the job that retries the task."""
@@ -106,11 +108,17 @@ class Publisher:
 
     @contextmanager
     def sending_as(
-        self, ctx: Context, task_id: str, *, defers: bool = False, patience_s: float | None = None
+        self,
+        ctx: Context,
+        task_id: str,
+        *,
+        defers: bool = False,
+        patience_s: float | None = None,
+        outage_end: Callable[[], float] = lambda: 0.0,
     ) -> Generator[Sender]:
         """Mark what the block publishes as sent by this job. Raises `Unsent`, or else the sender's `refusal`."""
         patience_s = patience_s or self.jobs.app.settings.job.lease_ms / 1000
-        sender = Sender(ctx, task_id, [] if defers or self.defers else None, patience_s)
+        sender = Sender(ctx, task_id, [] if defers or self.defers else None, patience_s, outage_end)
         token = _sender.set(sender)
         try:
             yield sender
@@ -138,7 +146,7 @@ class Publisher:
                 if adapters.joined_connection(self.jobs.app, call.job) is not None:
                     raise
                 # On a new connection. The key finds a job whose reply was lost.
-                self._enqueue(call, sender.patience_s if sender else 0, DatabaseUnavailable)
+                self._enqueue(call, sender, DatabaseUnavailable)
         except DatabaseUnavailable as error:
             raise OperationalError(str(error)) from error
         self._remember(message.id)
@@ -204,7 +212,8 @@ class Publisher:
 
     def is_detached(self, wanted: object = False) -> bool:
         """Return whether an enqueue stays out of the caller's transaction. Django has none on an event loop."""
-        return bool(wanted) or (self.is_django and asyncio._get_running_loop() is not None)  # noqa: SLF001
+        is_on_loop = self.is_django and asyncio._get_running_loop() is not None  # noqa: SLF001
+        return bool(wanted) or (is_on_loop and adapters.joined_connection(self.jobs.app) is None)
 
     def uncommitted(self, task_id: str) -> JobId | None:
         """Return the job of a task that this thread has enqueued, unless other connections can see it."""
@@ -228,18 +237,18 @@ class Publisher:
         passing = DatabaseUnavailable, EnqueueBusy, TransactionConflict
         with _noting_refusal(sender):
             try:
-                self._enqueue(call, sender.patience_s, *passing, detached=True)
+                self._enqueue(call, sender, *passing, detached=True)
             except passing as error:
                 raise Unsent(f"the task's follow-up {call.job.name!r} couldn't be stored: {error}") from error
 
-    def _enqueue(self, call: Call, patience_s: float, *passing: type[Exception], detached: bool = False) -> None:
-        """Enqueue a call, and try again after the `passing` errors. Its key makes that safe."""
-        until = monotonic() + patience_s
+    def _enqueue(self, call: Call, sender: Sender | None, *passing: type[Exception], detached: bool = False) -> None:
+        """Enqueue a call, and let a task try again after the `passing` errors. Its key makes that safe."""
+        started = monotonic()
         while True:
             try:
                 self.jobs.app.enqueue_many([call], detached=detached)
             except passing as error:
-                if monotonic() >= until:
+                if sender is None or monotonic() >= max(started, sender.outage_end()) + sender.patience_s:
                     raise
                 self.report_wait(f"A message for the task {call.job.name!r} is waiting to be stored", error)
                 sleep(OUTAGE_S)

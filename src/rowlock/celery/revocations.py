@@ -15,7 +15,7 @@ from celery.backends.base import DisabledBackend
 from kombu.utils.functional import maybe_list
 
 from rowlock import Context, Job, JobRecord, Snooze, State
-from rowlock.adapters import NOTES_QUEUE, joined_connection, unfinished_jobs
+from rowlock.adapters import NOTES_QUEUE, has_unfinished, unfinished_jobs
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.task_jobs import TaskJobs
@@ -68,8 +68,7 @@ class Revocations:
                 continue
             if not self._cancel(task_id, State.PENDING):
                 # The task may still be sent, as a retry or as a later part of a chain.
-                self._remember(task_id)
-                self._mark_unless_started(task_id)
+                self._mark_unless_started(task_id, self._remember(task_id))
                 self._cancel(task_id, State.PENDING)
             if signal is not None:
                 self._cancel(task_id, State.RUNNING, signal)
@@ -88,7 +87,7 @@ class Revocations:
         keys = list(_stamp_keys(request.stamps))
         if request.parent_id or request.request_dict.get("retries") or request.delivery_info["redelivered"]:
             keys.append(str(request.id))
-        return any(self.jobs.app.jobs.list(job=REMEMBER, key=key, state=State.PENDING, limit=1).items for key in keys)
+        return bool(keys) and has_unfinished(self.jobs.app, REMEMBER, keys)
 
     def announce(self, request: Any, *, terminated: bool = False, expired: bool = False) -> None:
         """Store the state REVOKED, and send the event and the signal."""
@@ -109,7 +108,7 @@ class Revocations:
     def forget_announcement(self, ctx: Context) -> None:
         """Cancel the announcement of a job's revocation, because Celery's worker has made it."""
         with suppress(DatabaseUnavailable):
-            self.jobs.app.jobs.cancel(job=ANNOUNCE, key=str(ctx.id), by="celery")
+            self.jobs.app.jobs.cancel(job=ANNOUNCE, key=str(ctx.id), by="celery", detached=True)
 
     def records(self, **filter: Any) -> Iterator[JobRecord]:
         """Yield the jobs that match a filter, newest first."""
@@ -127,18 +126,14 @@ class Revocations:
         except (NotFound, TypeError, ValueError):
             return None
 
-    def _remember(self, key: str) -> None:
-        self.declare()[0].using(detached=self._publisher.is_detached(), key=key, delay=REMEMBER_S).enqueue()
-
-    def _connection(self) -> Any:
-        """Return the connection that an enqueue would join. Django's is joined without being named."""
-        return joined_connection(self.jobs.app, self.declare()[1])
+    def _remember(self, key: str) -> int:
+        return self.declare()[0].using(detached=self._publisher.is_detached(), key=key, delay=REMEMBER_S).enqueue().id
 
     def _cancel_uncommitted(self, task_id: str) -> bool:
         if (job := self._publisher.uncommitted(task_id)) is None:
             return False
         try:
-            self.jobs.app.jobs.cancel(job.id, connection=self._connection(), database=job.database, by="celery")
+            self.jobs.app.jobs.cancel(job.id, database=job.database, by="celery")
         except NotFound:  # it was rolled back
             return False
         except InvalidState:
@@ -157,18 +152,19 @@ class Revocations:
             announce.using(key=str(record.id), delay=1).enqueue(record.id, signal)
         # With the state in the filter, a job that has started meanwhile isn't stopped.
         if not self.jobs.app.jobs.cancel(
-            ids=[record.id], state=record.state, connection=self._connection(), by="celery"
+            ids=[record.id], state=record.state, detached=self._publisher.is_detached(), by="celery"
         ).count:
             return False
         if signal is None:
-            self._mark_unless_started(task_id)  # at once, because all slots may be busy
-            announce.enqueue(record.id)
+            self._mark_unless_started(task_id, announce.enqueue(record.id).id)  # at once, as all slots may be busy
         return True
 
-    def _mark_unless_started(self, task_id: str) -> None:
+    def _mark_unless_started(self, task_id: str, note: int) -> None:
         backend = self.jobs.celery.backend
         if not isinstance(backend, DisabledBackend) and backend.get_state(task_id) in (states.PENDING, states.RETRY):
-            backend.mark_as_revoked(task_id, "revoked")
+            with suppress(NotFound):  # the caller may still roll the note back, so a worker marks the task instead
+                self.jobs.app.jobs.get(note)
+                backend.mark_as_revoked(task_id, "revoked")
 
     def _announce(self, id: int) -> None:
         record = self.jobs.app.jobs.get(id)

@@ -14,7 +14,7 @@ from celery.app import trace
 from celery.backends.base import DisabledBackend
 from celery.exceptions import WorkerLostError
 
-from rowlock import Context, Dead, Drop, Outcome, Snooze
+from rowlock import Context, Dead, Drop, Outcome, Snooze, adapters
 from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit
 from rowlock.celery.engine import Delivery, Engine
 from rowlock.celery.message import Stored, hostname
@@ -64,7 +64,10 @@ class Runner:
             ended = self._trace(request, attempt)
         else:
             tag = secrets.token_hex(8)
+            adapters.outlast_lease(allowed=ctx.attempt >= own.max_starts)
             ended = engine.run(ctx, Delivery(tag, ctx.queue, stored.for_consumer(request, tag), attempt))
+            if ended.how == "crashed":  # the next attempt reports that
+                adapters.outlast_lease(allowed=False)
         if ended.is_announced:
             self._revocations.forget_announcement(ctx)
         try:
@@ -127,6 +130,8 @@ class Runner:
             return None
         if outcome := self._ended_before_crash(ctx, request):
             return outcome
+        if self.engine and adapters.since_outage_s() < self._jobs.app.settings.job.lease_ms / 1000:
+            return Snooze(PAUSE_S)  # the task may still run, and its worker needs time to reconnect
         # Only the claim is stored. A second write for the start would slow down every task.
         error = WorkerLostError(
             "the worker stopped or lost its lease while it held the task, which may never have started"

@@ -39,10 +39,13 @@ class Ended(NamedTuple):
     """The deferred messages with their keys. The engine stores them, because a time limit would end the task's wait."""
 
 
-def in_pool(step: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any) -> Any:
+def in_pool(
+    step: int, slot: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any
+) -> Any:
     """Run a task. Celery's pool calls this in place of `trace`, with that function's arguments."""
     publisher, lease_s = steps[step].before_task(), attempt.record.lease_ms / 1000
-    return traced(publisher, attempt, task_id, partial(trace, name, task_id, *more), patience_s=lease_s)
+    call, outage_end = partial(trace, name, task_id, *more), partial(steps[step].outage_end, slot)
+    return traced(publisher, attempt, task_id, call, patience_s=lease_s, outage_end=outage_end)
 
 
 def traced(

@@ -250,7 +250,13 @@ class EngineStep(bootsteps.StartStopStep):
 
         options |= {"callback": finished, "error_callback": failed, "timeout_callback": limit_reached}
         self._heartbeats.main[0] = math.inf if isinstance(self._worker.pool, solo.TaskPool) else monotonic()
-        return apply_async(tracing.in_pool, (id(self), task.delivery.attempt, target, *args), **options)
+        return apply_async(
+            tracing.in_pool, (id(self), task.delivery.slot, task.delivery.attempt, target, *args), **options
+        )
+
+    def outage_end(self, slot: int) -> float:
+        """Return the slot's `Heartbeats.outage_end`. The pool's processes can call this, too."""
+        return self._heartbeats.outage_end[slot]
 
     def before_task(self) -> Publisher:
         """Prepare the pool's process or thread for a task, and return the publisher."""

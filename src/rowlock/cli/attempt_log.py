@@ -59,7 +59,7 @@ class AttemptLog:
         waiting = f"waiting for {event.waits_for}" if end == "wait" else "compensating"
         state = waiting if event.waits_for else event.state
         now_is = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
-        ended = f"attempt {event.attempt} {_ENDS.get(end, end)}"
+        ended = f"{f'attempt {event.attempt}' if event.attempt else 'it'} {_ENDS.get(end, end)}"
         log.info(
             "%s: %s%s%s",
             job_label(event.id, event.job, event.database, event.is_row),

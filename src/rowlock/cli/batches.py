@@ -30,7 +30,7 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
       rowlock batches show 7 newsroom.main:app
       rowlock batches show 7 --json
     """
-    from rowlock.databases import pick
+    from rowlock.store.connections.registry import pick
 
     with closing(application_for(app, database)) as loaded_app:
         batch = loaded_app.batches.get(id, database=database)

@@ -35,7 +35,7 @@ Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs th
 Restart = Annotated[
     bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
 ]
-Force = Annotated[bool, typer.Option("--force", help="Drop outstanding compensations, so that they never run.")]
+Force = Annotated[bool, typer.Option("--force", help="Give up a saga without compensating, or interrupt a step.")]
 _OWN_OPTIONS = {"runnable": {"replay"}, "restart": {"replay"}, "force": {"replay", "purge", "cancel"}}
 """The options that only some verbs have."""
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
@@ -76,7 +76,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
             if runnable or restart:
                 method = partial(method, runnable=runnable, restart=restart)
-            run = partial(method, id, by=by, force=force, **filter)
+            run = partial(method, id, by=by, detached=True, force=force, **filter)
             if id is not None and verb == "cancel":
                 _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
                 _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
@@ -103,9 +103,8 @@ replay = _command(
     "replayed",
     """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
 
-    Pass an ID, or at least one filter. Every given filter must match. If another job that is pending or running has
-    the same key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, the
-    command asks, unless --yes is given.
+    Pass an ID, or at least one filter. Every given filter must match. If another job holds the same key by now, the job
+    stays as it is and counts as a conflict. Before it changes several jobs, the command asks, unless --yes is given.
 
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
 
@@ -132,7 +131,7 @@ purge = _command(
     Pass an ID, or at least one filter. Every given filter must match. Before it deletes several jobs, the command
     asks, unless --yes is given. It reports its progress on stderr.
 
-    Jobs with outstanding compensations, and the compensations' own jobs, stay unless --force is given.
+    Unfinished sagas, and their compensations' own jobs, stay unless --force is given.
 
     \b
     Examples:
@@ -152,7 +151,8 @@ cancel = _command(
     unless --yes is given.
 
     A job with compensations runs them first, unless --force is given. It can also be cancelled while it is dead or
-    blocked, by its ID or --key, or with that --state. Cancelling a job again changes nothing.
+    blocked, by its ID or --key, or with that --state. Past its point of no return, only --force cancels it.
+    A job with steps stops at its next step, unless --force interrupts it.
 
     \b
     Examples:
@@ -180,8 +180,8 @@ rerun = _command(
     "run again",
     """Run succeeded jobs again, as new jobs with the same arguments. The new jobs belong to no batch.
 
-    Pass an ID, or at least one filter. If a job that is pending or running has the same key, no new job is created,
-    which counts as a conflict. Before it reruns several jobs, the command asks, unless --yes is given.
+    Pass an ID, or at least one filter. If a pending or running job, or an unfinished saga, has the same key, no new job
+    is created, which counts as a conflict. Before it reruns several jobs, the command asks, unless --yes is given.
 
     \b
     Examples:
@@ -234,7 +234,8 @@ def _after_asking(
 
     def change(name: str) -> BulkResult:
         changed = run(ids=planned[name].ids, database=name, progress=_progress(done, counts[name]))
-        return replace(changed, conflicts=changed.conflicts + planned[name].conflicts)
+        plan = planned[name]
+        return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
 
     return {name: each for name, each in planned.items() if not each.count} | scope.each(change, counts)
 
@@ -252,10 +253,10 @@ def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
     def skipped(name: str) -> int:
         ids = scope.databases[name].run(protected)
         forced, plain = (dry_run(ids=ids, database=name, force=force) for force in (True, False))
-        return forced.count + forced.conflicts - plain.count - plain.conflicts
+        return forced.count + forced.conflicts - plain.count - plain.conflicts - plain.refused
 
     if (count := sum(scope.each(skipped).values())) > 0:
-        output.note(f"Skipping {counted(count, 'job')}, to keep outstanding compensations. --force drops those.")
+        output.note(f"Skipping {counted(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
 
 
 def _confirm(scope: Scope, verb: str, done: str, counts: Mapping[str, int]) -> None:
@@ -296,7 +297,9 @@ def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *,
         result = replace(result, new_ids=())  # an id means nothing without its schema
     more = ", or asked to stop if running" if done == "cancelled" else ""
     if result.conflicts:
-        more = f". Skipped {result.conflicts}, because another pending or running job has the same key"
+        more = f". Skipped {result.conflicts}, because another active job has the same key"
+    if result.refused:
+        more += f". Skipped {counted(result.refused, 'saga')} past the point of no return, or with an abandoned handler"
     if result.unknown:
         more += f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
     if len(result.new_ids) == 1:
@@ -305,10 +308,10 @@ def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *,
         more += f" ({_by_schema(counts)})"
     schemas = {"schemas": counts} if scope.has_several else {}
     new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
-    unknown = {"unknown": result.unknown} if result.unknown else {}
+    rare = {name: count for name, count in (("unknown", result.unknown), ("refused", result.refused)) if count}
     output.answer(
         f"{counted(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
-        {"count": result.count, "conflicts": result.conflicts, **unknown, **new_ids, **schemas, "dry_run": dry_run},
+        {"count": result.count, "conflicts": result.conflicts, **rare, **new_ids, **schemas, "dry_run": dry_run},
         json=json,
     )
 
@@ -317,7 +320,7 @@ def _print_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
     now = "would be" if dry_run else "is"
     message = f"is running, and its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
     if state == "pending":
-        message = f"{now} compensating, and ends after that"
+        message = f"{now} compensating. `jobs explain` says how far it is, and whether it needs a person"
     elif state == "dead":
         message = "is dead, and its compensations have begun already. `jobs explain` says how far they are"
     output.answer(f"job {id} {message}", {"id": id, "state": state, "dry_run": dry_run}, json=json)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import closing
 from itertools import count
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -13,6 +13,7 @@ from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
+from rowlock.model.validation import counted
 
 REPORT_EVERY = 500
 
@@ -23,13 +24,14 @@ def move(
     app: Application = None,
     queue: Annotated[
         list[str] | None,
-        typer.Option(help="An extra queue that isn't in Celery's configuration. Can be repeated."),
+        typer.Option(help="Move this queue instead of the application's queues. Can be repeated."),
     ] = None,
 ) -> None:
     """Move the tasks that wait in Redis or RabbitMQ into Rowlock's tables.
 
-    Stop Celery's workers first. If the command is killed, run it again: it loses nothing, and skips a message whose job
-    exists. A message that can't be read stays in the broker, and the exit code is then 1.
+    Stop the workers of these queues first. If the command is killed, run it again: it loses nothing, and skips a
+    message whose job exists. A message that can't be read stays in the broker, and the exit code is then 1. So does
+    a task that the application doesn't have, unless you name its queue. Other queues are only listed.
 
     \b
     Example:
@@ -44,13 +46,21 @@ def move(
             output.note(f"{number:,} messages read so far")
 
     with closing(application(app)) as loaded_app:
-        # Only the application imports the adapter, because Celery may not be installed.
-        module = sys.modules.get("rowlock.celery.adapter")
-        if module is None or (adapter := module.adapter_of(loaded_app)) is None:
-            raise CommandError("This application has no Celery tasks. Call attach(celery, app) where you create them.")
-        counts = adapter.move(url, queue or (), report)
+        counts, others = adapter_of(loaded_app).move(url, queue or (), report)
+    for name, length in others.items():
+        output.line(f"Queue {name!r} wasn't moved, and has {counted(length, 'message')}. If it is yours, pass --queue.")
+    if url.startswith(("amqp", "pyamqp")):
+        output.note("RabbitMQ doesn't list its queues. To see all that are left, run `rabbitmqctl list_queues`.")
     output.line(
         f"{counts['moved']:,} moved, {counts['skipped']:,} skipped because their jobs exist, {counts['left']:,} left"
     )
     if counts["left"]:
         raise typer.Exit(1)
+
+
+def adapter_of(app: object) -> Any:
+    """Return the application's Celery adapter. Only the application imports it, because Celery may not be installed."""
+    module = sys.modules.get("rowlock.celery.adapter")
+    if module is None or (adapter := module.adapter_of(app)) is None:
+        raise CommandError("This application has no Celery tasks. Call attach(celery, app) where you create them.")
+    return adapter

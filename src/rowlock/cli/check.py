@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from rowlock.cli import output
+from rowlock.cli import celery, output
 from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import ImportFailure, application, relative
 from rowlock.cli.options import Application
@@ -24,6 +24,9 @@ def check(
     strict: Annotated[
         bool, typer.Option("--strict", help="Also report untyped parameters, unions, and results that aren't stored.")
     ] = False,
+    old_broker: Annotated[
+        str | None, typer.Option(metavar="URL", help="Also report Celery's tasks that wait in this Redis or RabbitMQ.")
+    ] = None,
 ) -> None:
     """Check the application without touching its databases, for CI.
 
@@ -35,14 +38,14 @@ def check(
     Example:
       rowlock check newsroom.main:app
     """
-    found = list(_findings(app, strict=strict))
+    found = list(_findings(app, old_broker, strict=strict))
     for finding in found:
         output.line(str(finding))
     if found:
         raise typer.Exit(1)
 
 
-def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
+def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> Iterator[Finding]:
     from rowlock.declare.strict import strict_findings
     from rowlock.worker.findings import Finding
 
@@ -53,6 +56,11 @@ def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
         return
     found = app.findings()
     found += _of_start(app, found)
+    if old_broker is not None and not found:
+        for queue, length in celery.adapter_of(app).stranded(old_broker).items():
+            problem = f"Queue {queue!r} has {counted(length, 'task')} in the old broker."
+            advice = "Call attach() in every program that sends to it, and then run `rowlock celery move`."
+            found.append(Finding(app.settings.origin, 1, "old-broker", f"{problem} {advice}"))
     if strict:
         found += strict_findings(app)
     for finding in found:

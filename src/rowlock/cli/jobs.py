@@ -110,8 +110,8 @@ def show(
       rowlock jobs show 42 newsroom.main:app
       rowlock jobs show 42 --payload --json
     """
-    from rowlock.databases import pick
     from rowlock.features.debounce.successors import arguments_after
+    from rowlock.store.connections.registry import pick
 
     with closing(application_for(app, database)) as loaded_app:
         record = loaded_app.jobs.get(id, database=database)
@@ -212,7 +212,7 @@ def signal(
       rowlock jobs signal 42 review '{"ok": false}' --by ada
     """
     with closing(application_for(app, database)) as loaded_app:
-        loaded_app.steps.signal(id, name, value, dedupe=dedupe, by=by, database=database)
+        loaded_app.steps.signal(id, name, value, dedupe=dedupe, by=by, detached=True, database=database)
     output.answer(output.readable(f"signal {name!r} sent to job {id}"), {"id": id, "signal": name}, json=json)
 
 
@@ -232,7 +232,7 @@ def discard_signal(
       rowlock jobs discard-signal 42 7 newsroom.main:app --by ada
     """
     with closing(application_for(app, database)) as loaded_app:
-        loaded_app.steps.discard_signal(id, signal, by=by, database=database)
+        loaded_app.steps.discard_signal(id, signal, by=by, detached=True, database=database)
     output.answer(f"signal {signal} of job {id} was discarded", {"id": id, "signal_id": signal}, json=json)
 
 
@@ -263,7 +263,7 @@ def update(
     except ValueError:
         raise CommandError("--run-at must be a time with a zone, such as 2027-01-31T09:00Z.") from None
     with closing(application_for(app, database)) as loaded_app:
-        loaded_app.jobs.update(id, run_at=time, delay=delay, priority=priority, by=by, database=database)
+        loaded_app.jobs.update(id, run_at=time, delay=delay, priority=priority, by=by, detached=True, database=database)
     output.answer(f"job {id} was updated", {"id": id}, json=json)
 
 

@@ -83,7 +83,9 @@ def set_(
     with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Change limit {name!r}", all_schemas=all_schemas)
         done = scope.each_that_has(
-            lambda schema: loaded_app.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=schema)
+            lambda schema: loaded_app.limits.set(
+                name, concurrency=concurrency, rate=rate, by=by, detached=True, database=schema
+            )
         )
         message = f"limit {name!r} was changed, and keeps the new values until you reset it"
         answer_in(scope, done, message, {"limit": name, "changed": True}, json=json)
@@ -106,7 +108,7 @@ def reset(
     """
     with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Reset limit {name!r}", all_schemas=all_schemas)
-        done = scope.each_that_has(lambda schema: loaded_app.limits.reset(name, by=by, database=schema))
+        done = scope.each_that_has(lambda schema: loaded_app.limits.reset(name, by=by, detached=True, database=schema))
         message = f"limit {name!r} is back to its declared values"
         answer_in(scope, done, message, {"limit": name, "changed": True}, json=json)
 

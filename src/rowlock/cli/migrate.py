@@ -14,7 +14,7 @@ from rowlock.cli.options import Application, Json
 
 if TYPE_CHECKING:
     from rowlock.app import App
-    from rowlock.store.database import Database
+    from rowlock.store.connections.database import Database
 
 Check = Annotated[
     bool,
@@ -64,8 +64,8 @@ def migrate(
     """
     from rowlock.admin.deploy import deployment_problems
     from rowlock.admin.schema_failures import SchemaFailures
-    from rowlock.databases import pick
     from rowlock.store import migrations
+    from rowlock.store.connections.registry import pick
     from rowlock.store.driver_errors import where
 
     _refuse_together(check=check, sql=sql, new_id=new_id, accept_schedules=accept_schedules)
@@ -129,4 +129,4 @@ def _accepted(loaded_app: App) -> list[str]:
     from rowlock.features.schedules.inspection import changed
 
     names = [each.name for db in loaded_app.databases.values() for each in db.run(changed, loaded_app)]
-    return [name for name in names if loaded_app.schedules.accept(name)]
+    return [name for name in names if loaded_app.schedules.accept(name, detached=True)]

@@ -69,7 +69,7 @@ def pause(
     """
     with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
-        done = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, database=schema))
+        done = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, detached=True, database=schema))
         changed = any(done.values())
         message = f"queue {name!r} {'is paused' if changed else 'was already paused'}"
         answer_in(scope, done, message, {"queue": name, "paused": True, "changed": changed}, json=json)
@@ -101,7 +101,7 @@ def resume(
     """
     with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
-        done = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, database=schema))
+        done = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, detached=True, database=schema))
         changed = any(done.values())
         state = "was resumed, so workers can claim from it again" if changed else "wasn't paused"
         answer_in(

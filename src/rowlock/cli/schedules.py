@@ -147,9 +147,9 @@ def put(
       rowlock schedules put poll feeds.poll 10s newsroom.main:app --overlap skip
       rowlock schedules put bill:42 shop.bill 30d --start-at 2027-03-01T09:00 --end-at 2028-03-01
     """
-    from rowlock.databases import pick
     from rowlock.errors import CorruptPayload
     from rowlock.model.job import Call
+    from rowlock.store.connections.registry import pick
 
     options: dict[str, Any] = {"catch_up": catch_up, "overlap": overlap}
     with closing(application(app)) as loaded_app:
@@ -168,7 +168,7 @@ def put(
         trigger, zone = _trigger(expr, timezone), timezone or loaded_app._schedules.timezone()
         options["start_at"] = start_at and _moment("--start-at", start_at, zone)
         options["end_at"] = end_at and _moment("--end-at", end_at, zone)
-        created = loaded_app.schedules.put(name, call, trigger, aliases=alias or (), **options)
+        created = loaded_app.schedules.put(name, call, trigger, aliases=alias or (), detached=True, **options)
     output.answer(f"{name}: {'created' if created else 'replaced'}", {"name": name, "created": created}, json=json)
 
 
@@ -183,7 +183,7 @@ def delete(
       rowlock schedules delete digest:42 newsroom.main:app
     """
     with closing(application(app)) as loaded_app:
-        if not loaded_app.schedules.delete(name, by=by, database=database):
+        if not loaded_app.schedules.delete(name, by=by, detached=True, database=database):
             raise CommandError(f"There is no schedule {name!r}. `rowlock schedules list` shows them.")
     output.answer(f"{name}: deleted", {"name": name, "deleted": True}, json=json)
 
@@ -199,7 +199,7 @@ def run(
       rowlock schedules run report.daily newsroom.main:app
     """
     with closing(application(app)) as loaded_app:
-        id = loaded_app.schedules.run(name, by=by, database=database)
+        id = loaded_app.schedules.run(name, by=by, detached=True, database=database)
     output.answer(f"{name}: job {id} is due now", {"name": name, "id": id}, json=json)
 
 
@@ -214,7 +214,7 @@ def pause(
       rowlock schedules pause report.daily newsroom.main:app --by ann
     """
     with closing(application(app)) as loaded_app:
-        changed = loaded_app.schedules.pause(name, by=by, database=database)
+        changed = loaded_app.schedules.pause(name, by=by, detached=True, database=database)
     message = "paused" if changed else "was already paused"
     output.answer(f"{name}: {message}", {"name": name, "paused": True, "changed": changed}, json=json)
 
@@ -230,7 +230,7 @@ def resume(
       rowlock schedules resume report.daily newsroom.main:app
     """
     with closing(application(app)) as loaded_app:
-        changed = loaded_app.schedules.resume(name, by=by, database=database)
+        changed = loaded_app.schedules.resume(name, by=by, detached=True, database=database)
     message = "resumed" if changed else "wasn't paused"
     output.answer(f"{name}: {message}", {"name": name, "paused": False, "changed": changed}, json=json)
 
@@ -246,7 +246,7 @@ def accept(name: Name, app: Application = None, by: By = None, json: Json = Fals
       rowlock schedules accept report.daily newsroom.main:app --by ann
     """
     with closing(application(app)) as loaded_app:
-        accepted = loaded_app.schedules.accept(name, by=by)
+        accepted = loaded_app.schedules.accept(name, by=by, detached=True)
     message = "accepted" if accepted else "nothing has changed"
     output.answer(f"{name}: {message}", {"name": name, "accepted": accepted}, json=json)
 
@@ -264,7 +264,7 @@ def forget(
       rowlock schedules forget report.weekly newsroom.main:app
     """
     with closing(application(app)) as loaded_app:
-        loaded_app.schedules.forget(name, by=by, database=database)
+        loaded_app.schedules.forget(name, by=by, detached=True, database=database)
     output.answer(f"{name}: forgotten", {"name": name, "forgotten": True}, json=json)
 
 

@@ -29,7 +29,7 @@ def covering(argument: str | None, database: str | None, *, all_schemas: bool = 
     After the block, name the schemas that have failed, and exit with 1 if there are any. So print inside the block.
     """
     from rowlock.admin.schemas import scope
-    from rowlock.databases import pick
+    from rowlock.store.connections.registry import pick
     from rowlock.worker.monitoring.error_log import describe_error
 
     if all_schemas and database is not None:

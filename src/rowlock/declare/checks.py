@@ -12,7 +12,7 @@ from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.job import Job
 from rowlock.model.source_location import Site
 from rowlock.model.validation import counted
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of

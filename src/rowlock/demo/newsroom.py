@@ -9,6 +9,7 @@ from __future__ import annotations
 import html
 import os
 import signal
+import sys
 import threading
 import time
 from dataclasses import dataclass
@@ -181,4 +182,5 @@ app = App(
 )
 
 if os.environ.get("ROWLOCK_DEMO_DIRECTED"):
+    sys.stderr.write(f"pid {os.getpid()}\n")
     threading.Thread(target=_end_with_the_director, daemon=True).start()

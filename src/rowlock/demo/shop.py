@@ -19,7 +19,7 @@ INCIDENTS = (
     "A deploy changed the signature of shop.refund, and older jobs are blocked.",
     "A shop.sync_stock job hangs with its lock. Cancel it, and the others run.",
     "A customer asks about order 4750. Search for it.",
-    "One shop.fulfil has undone its steps. The other waits for your approval: send it true or false.",
+    "One shop.fulfil has undone its steps. The other waits for your approval: find it under Workflows.",
 )
 
 jobs = JobGroup()
@@ -70,7 +70,7 @@ def refund(order: int, cents: int) -> None:
 
 @jobs.job(name="shop.fulfil", max_attempts=3, timeout=30)
 async def fulfil(ctx: Context, order: int, cents: int, country: str) -> None:
-    """Reserve, charge and ship a large order. It is undone if that fails, or if it isn't approved."""
+    """Reserve, charge and ship a large order. It is undone if it can't be delivered, or isn't approved."""
     await ctx.aadd_compensation("restock", sync_stock.prepare("lyon"))
     await ctx.astep("reserve", _work, 0.5)
     await ctx.aadd_compensation("refund", refund.prepare(order, cents))
@@ -79,6 +79,7 @@ async def fulfil(ctx: Context, order: int, cents: int, country: str) -> None:
         raise Dead(f"no carrier delivers to {country}")
     if not await ctx.await_signal("approval", approval, timeout="3d"):
         raise Dead("the order wasn't approved")
+    await ctx.apoint_of_no_return()
     await ctx.astep("ship", _work, 0.5)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -32,7 +33,6 @@ class Worker:
                 stderr=log,
                 start_new_session=True,
             )
-        self.pid = self._process.pid
         self._told = False
 
     def __str__(self) -> str:
@@ -40,7 +40,13 @@ class Worker:
 
     def is_named(self, claimed_by: str | None) -> bool:
         """Return whether `claimed_by`, the name of a worker, means this process."""
-        return claimed_by is not None and pid_of(claimed_by) == str(self.pid)
+        return claimed_by is not None and pid_of(claimed_by) == self.pid
+
+    @property
+    def pid(self) -> str:
+        """The process id that the worker has logged. In a venv on Windows, `Popen` knows only its launcher's."""
+        logged = re.search(rb"^pid (\d+)", self.log.read_bytes(), re.MULTILINE)
+        return logged[1].decode() if logged else str(self._process.pid)
 
     @property
     def running(self) -> bool:

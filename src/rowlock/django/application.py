@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -12,12 +12,9 @@ from django.core.signals import setting_changed
 from django.db import connections
 from django.db.backends.signals import connection_created
 from django.utils.timezone import get_default_timezone_name
-from sqlalchemy import Connection
 from typing_extensions import override
 
 from rowlock.app import App
-from rowlock.connections import is_async
-from rowlock.databases import Databases
 from rowlock.declare.group import JobGroup
 from rowlock.django import registry, results, session_watch
 from rowlock.django.config import Config, get_config, routed_alias
@@ -30,14 +27,14 @@ from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
 from rowlock.errors import DeclarationError, RowlockError, StartRefused
 from rowlock.features.results.operations import Results
-from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call, Job
+from rowlock.model.job import Job
 from rowlock.model.settings.settings import Settings
+from rowlock.store.connections.caller import is_async
+from rowlock.store.connections.registry import Databases
+from rowlock.store.connections.targets import Target
 from rowlock.store.process_lock import ProcessLock
-from rowlock.store.targets import Target
 from rowlock.worker.monitoring.error_log import log
 
 _lock = ProcessLock()
@@ -47,7 +44,7 @@ _in_hooks: list[DjangoApp] = []
 
 
 class DjangoApp(App):
-    """An `App` that is configured by Django's settings, and whose enqueues join `atomic()`."""
+    """An `App` that is configured by Django's settings, and whose writes join `atomic()`."""
 
     def __init__(self) -> None:
         config = get_config()
@@ -130,42 +127,10 @@ class DjangoApp(App):
         db = self.databases["default"]
         return (db.read if isinstance(db, DjangoDatabase) else db.run)(results.load, id, self.find_task)
 
-    # --- enqueueing ---------------------------------------------------------------------------------------
-
-    @override
-    def enqueue_many(self, calls: Iterable[Call], *, connection: Any = None, detached: bool = False) -> list[Enqueued]:
-        calls = list(calls)
-        db = self._database_to_join(calls, connection, detached) if self._binding.current() is None else None
-        if db is None:
-            return super().enqueue_many(calls, connection=connection, detached=detached)
-        with db.joined() if len(calls) == 1 else db.begin() as conn:
-            return super().enqueue_many(calls, connection=conn)
-
-    @override
-    async def aenqueue_many(
-        self, calls: Iterable[Call], *, connection: Any = None, detached: bool = False
-    ) -> list[Enqueued]:
-        calls = list(calls)
-        # A transactional task and `with app.batch(…)` bind Django's connection.
-        may_join = isinstance(self._binding.current(), Connection | None)
-        if not may_join or self._database_to_join(calls, connection, detached) is None:
-            return await super().aenqueue_many(calls, connection=connection, detached=detached)
-        return await sync_to_async(self.enqueue_many)(calls)
-
     @property
     def has_async_binding(self) -> bool:
         """Whether enqueues join a connection that only the event loop can use, as in `async with app.batch(…)`."""
         return is_async(self._binding.current())
-
-    def _database_to_join(self, calls: Sequence[Call], connection: object, detached: bool) -> DjangoDatabase | None:
-        """Return the database if the calls belong on Django's connection, or None if the caller chose another."""
-        if not calls:
-            return None
-        connection, detached = shared_connection(calls, self.declared_jobs, connection, detached)
-        if connection is not None or detached:
-            return None
-        db = self.databases["default"]
-        return db if isinstance(db, DjangoDatabase) else None  # a `TestApp` brings its own database
 
     # --- running ------------------------------------------------------------------------------------------
 

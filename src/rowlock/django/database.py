@@ -25,12 +25,13 @@ from rowlock.errors import SettingsError
 from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
 from rowlock.store import migrations
-from rowlock.store.database import Database, StoreFunction
+from rowlock.store.connections.database import Database, StoreFunction
+from rowlock.store.connections.driver.interrupts import guard
+from rowlock.store.connections.engines import is_cut
+from rowlock.store.connections.installation import TRUSTED
+from rowlock.store.connections.pool import IDLE_BEFORE_CHECK, USED_AT
 from rowlock.store.dialects import DIALECTS, dialect_for
 from rowlock.store.driver_errors import translated
-from rowlock.store.engines import IDLE_BEFORE_CHECK, USED_AT, is_cut
-from rowlock.store.installation import TRUSTED
-from rowlock.store.interrupts import guard
 from rowlock.store.qualify import qualifying
 
 P = ParamSpec("P")
@@ -129,14 +130,11 @@ class DjangoDatabase(Database):
         transaction is left alone, so that the caller learns that its writes are lost.
         """
         wrapper = self.wrapper
-        if wrapper.connection is None or wrapper.in_atomic_block or not wrapper.autocommit:
+        if wrapper.connection is None or wrapper.in_atomic_block:
             return
         if monotonic() - vars(wrapper).get(USED_AT, -inf) < IDLE_BEFORE_CHECK and not is_cut(wrapper.connection):
             return
-        with suppress(django.db.Error, wrapper.Database.Error):
-            if self.vendor.in_transaction(wrapper, has_raised=False):  # begun with a raw BEGIN
-                return
-        if not wrapper.is_usable():
+        if not self.has_ambient_transaction() and not wrapper.is_usable():
             with suppress(django.db.Error):
                 wrapper.close()
 
@@ -152,8 +150,19 @@ class DjangoDatabase(Database):
             migrations.migrate(conn, self)
 
     @override
-    def ambient_connection(self) -> AbstractContextManager[Connection | None]:
-        return self.joined() if self.wrapper.in_atomic_block else nullcontext()
+    def ambient_connection(self, *, always: bool, atomic: bool) -> AbstractContextManager[Connection | None]:
+        if not (always or self.has_ambient_transaction()):
+            return nullcontext()
+        return self._joined_atomically() if atomic else self.joined()
+
+    @override
+    def has_ambient_transaction(self) -> bool:
+        wrapper = self.wrapper
+        if wrapper.in_atomic_block or wrapper.connection is None:
+            return wrapper.in_atomic_block or not wrapper.settings_dict["AUTOCOMMIT"]
+        with suppress(django.db.Error, wrapper.Database.Error):  # the vendor knows about a raw BEGIN
+            return not wrapper.autocommit or self.vendor.in_transaction(wrapper, has_raised=False)
+        return False
 
     @override
     def in_framework_transaction(self) -> bool:
@@ -163,9 +172,8 @@ class DjangoDatabase(Database):
     def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(function)()
 
-    @override
     @contextmanager
-    def begin(self) -> Generator[Connection]:
+    def _joined_atomically(self) -> Generator[Connection]:
         self._close_if_lost()
         with self._atomic(), self.joined() as conn:
             yield conn

@@ -8,13 +8,13 @@ from typing import Any
 from django.db import connections
 from typing_extensions import override
 
-from rowlock.databases import Databases
 from rowlock.django.config import get_config, in_test_environment
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.dialects import vendor_of
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.model.settings.settings import Settings
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import Databases
 
 
 class DjangoDatabases(Databases):

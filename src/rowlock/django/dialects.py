@@ -12,10 +12,10 @@ from typing_extensions import override
 
 from rowlock.django.session_watch import watch_of
 from rowlock.errors import UnsupportedDatabase
-from rowlock.store import sockets
+from rowlock.store.connections.driver import sockets
+from rowlock.store.connections.engines import LOGGING_NAME
+from rowlock.store.connections.targets import Target
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S
-from rowlock.store.engines import LOGGING_NAME
-from rowlock.store.targets import Target
 
 
 class Vendor:
@@ -225,7 +225,8 @@ class MySQL(Vendor):
             with closing(raw.cursor()) as cursor:
                 cursor.execute("SET TRANSACTION READ WRITE")  # only MariaDB has @@in_transaction
         except wrapper.Database.Error as error:
-            return error.args[:1] == (1568,)  # "... while a transaction is in progress"
+            watch.may_have_begun = error.args[:1] == (1568,)  # "... while a transaction is in progress"
+            return watch.may_have_begun
         raw.rollback()  # resets the access mode of the next transaction
         return False
 

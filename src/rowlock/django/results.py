@@ -19,8 +19,8 @@ from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settlement import State
 from rowlock.store import failed_attempts
 from rowlock.store.admin import records
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
+from rowlock.store.sql_context import database_now
 
 _STATUS = {
     State.PENDING: TaskResultStatus.READY,

@@ -22,10 +22,10 @@ from rowlock.django.database import DjangoDatabase
 from rowlock.errors import KitError
 from rowlock.model.settings.settings import Settings
 from rowlock.store import schema
-from rowlock.store.database import Arguments, StoreFunction
+from rowlock.store.connections.database import Arguments, StoreFunction
+from rowlock.store.connections.sqlite_writer import Kind
 from rowlock.store.migrations import meta
 from rowlock.store.qualify import qualifying
-from rowlock.store.sqlite_writer import Kind
 from rowlock.store.types import JOINED, Clock
 
 P = ParamSpec("P")
@@ -70,6 +70,10 @@ class SharedDatabase(DjangoDatabase):
             if self.frozen_at is None:
                 self._load_clock(conn)
             yield conn
+
+    @override
+    def begin(self) -> Any:
+        return self._joined_atomically()
 
     def _load_clock(self, conn: Connection) -> None:
         with qualifying(conn, self):

@@ -15,11 +15,11 @@ from rowlock.django.connection import causes
 from rowlock.django.dialects import vendor_of
 from rowlock.django.session_watch import watch_of
 from rowlock.errors import TransactionMisuse
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.handler_transaction import INITIAL_STATE, HandlerTransaction
 from rowlock.store.driver_errors import is_outage
+from rowlock.store.protocols import RecordSource
 from rowlock.store.qualify import qualifying
-from rowlock.store.sessions.handler_transaction import INITIAL_STATE, HandlerTransaction
-from rowlock.store.sessions.protocols import RecordSource
+from rowlock.store.sql_context import SqlContext
 from rowlock.worker.monitoring.error_log import log_failure
 
 
@@ -36,6 +36,11 @@ class AtomicTransaction(HandlerTransaction):
         self._atomic = atomic
         self._exited = self._committed = False
         wrapper.on_commit(self._on_commit)  # runs before the task's own callbacks
+
+    @property
+    @override
+    def is_ambient(self) -> bool:
+        return django.db.connections[self._wrapper.alias] is self._wrapper
 
     @override
     def _prepare_session(self) -> None:

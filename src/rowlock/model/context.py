@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
-from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
 import msgspec
 
@@ -18,11 +17,13 @@ from rowlock.model.durations import Duration
 from rowlock.model.outcomes import AnyOutcome
 from rowlock.model.progress import checked_progress
 from rowlock.model.steps import (
+    POINT,
     AddCompensation,
     ChildCall,
     ChildrenWait,
     DropCompensation,
     Patched,
+    PointOfNoReturn,
     Published,
     Signal,
     SignalWait,
@@ -30,6 +31,7 @@ from rowlock.model.steps import (
     StepMethods,
     run_number,
 )
+from rowlock.model.stop import Stop, StopLevel, StopReason
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import Connection
@@ -38,20 +40,12 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+X = TypeVar("X", bound="Transaction")
 _Async: TypeAlias = Coroutine[Any, Any, T]
 _AsyncChild: TypeAlias = ChildCall[Callable[..., Coroutine[Any, Any, T | AnyOutcome]]]
 _SyncChild: TypeAlias = ChildCall[Callable[..., T | AnyOutcome]]
 
 _EMPTY: Mapping[str, str] = MappingProxyType({})
-
-
-class StopReason(StrEnum):
-    """Why a handler has to stop."""
-
-    SHUTDOWN = "shutdown"
-    CANCELLED = "cancelled"
-    LOST = "lost"
-    DEADLINE = "deadline"
 
 
 class Transaction(Protocol):
@@ -74,6 +68,27 @@ class Transaction(Protocol):
         ...
 
 
+class ContextBackend(Generic[X]):
+    """The attempt behind a `Context`: in a worker, a handler process, a host's pool or a test."""
+
+    stop = Stop()
+    transaction: X | None = None
+    """The transaction of a transactional handler, or of its current step."""
+
+    def is_held(self) -> bool:
+        """Return whether the attempt still owns its job."""
+        return True
+
+    def attach(self, attachment: Attachment) -> None:
+        """Buffer `attachment`. The worker writes the latest one of each feature once a second."""
+
+    def open_steps(self, context: Context) -> StepMethods:
+        """Return the attempt's steps."""
+        raise StepError(
+            f"Job {context.job!r} can't run steps with this context. Use the context that is passed to the handler."
+        )
+
+
 class Context:
     """The job and the attempt that a handler works on.
 
@@ -82,13 +97,8 @@ class Context:
     """
 
     __slots__ = (
+        "_backend",
         "_headers",
-        "_is_held",
-        "_on_attach",
-        "_open_steps",
-        "_stop_reason",
-        "_stopping",
-        "_transaction",
         "arguments",
         "attempt",
         "attempt_id",
@@ -148,6 +158,7 @@ class Context:
         state: Any = None,
         database: str = "default",
         schema: str | None = None,
+        backend: ContextBackend[Any] | None = None,
     ) -> None:
         self.id = id
         self.job = job
@@ -164,12 +175,7 @@ class Context:
         self._headers = headers
         self.database = database
         self.schema = schema
-        self._is_held: Callable[[], bool] | None = None
-        self._on_attach: Callable[[Attachment], None] | None = None
-        self._open_steps: Callable[[Context], StepMethods] | None = None
-        self._stopping = False
-        self._stop_reason: StopReason | None = None
-        self._transaction: Transaction | None = None
+        self._backend: ContextBackend[Transaction] = backend or ContextBackend()
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -197,23 +203,23 @@ class Context:
     @property
     def stopping(self) -> bool:
         """Whether the handler should end soon. A sync handler should check this now and then."""
-        return self._stopping
+        return self._backend.stop.level is not StopLevel.NONE
 
     @property
     def stop_reason(self) -> StopReason | None:
         """Why the handler has to stop; None while it may go on. An async handler is cancelled after this is set.
 
-        A shutdown first sets `stopping`. It sets the reason when the grace period is over. The cancel of a saga
-        sets both, but interrupts nothing.
+        A shutdown first sets `stopping`. It sets the reason when the grace period is over. The cancel of a job
+        with steps sets both, but interrupts nothing without `force`.
         """
-        return self._stop_reason
+        return self._backend.stop.reason
 
     def raise_if_lost(self) -> None:
         """Raise `LeaseLost` if this attempt no longer owns its job.
 
         Call it in a sync handler before an effect outside of the database. An async handler is cancelled instead.
         """
-        if self._stop_reason is StopReason.LOST or (self._is_held is not None and not self._is_held()):
+        if self.stop_reason is StopReason.LOST or not self._backend.is_held():
             raise LeaseLost(
                 f"Attempt {self.attempt} no longer owns job {self.id} ({self.job!r}), so its result will be dropped. "
                 "Let the handler end, because another attempt takes over."
@@ -233,12 +239,7 @@ class Context:
         Raises:
             ArgumentError: A number is below 0, or a value has a wrong type.
         """
-        self._attach(Attachment("progress", checked_progress(done, total, note)))
-
-    def _attach(self, attachment: Attachment) -> None:
-        """Buffer an attachment. The worker writes the latest one of each feature once a second."""
-        if self._on_attach is not None:
-            self._on_attach(attachment)
+        self._backend.attach(Attachment("progress", checked_progress(done, total, note)))
 
     # --- steps ----------------------------------------------------------------------------------------------
 
@@ -420,9 +421,9 @@ class Context:
     def add_compensation(self, name: str, call: ChildCall[Any]) -> None:
         """Save a call that undoes the next step: `ctx.add_compensation("refund", refund.prepare(order))`.
 
-        If the job is cancelled, raises `Dead`, doesn't catch a `StepFailed`, or its last attempt times out or crashes,
-        its compensations run as children, newest first. A success drops them. The step may not have begun by then, so
-        the call must work when there is nothing to undo. This is the saga pattern (Garcia-Molina and Salem, 1987).
+        If the job is cancelled, raises `Dead` or doesn't catch a `SignalTimeout`, its compensations run as children,
+        newest first. The step may not have begun by then, so the call must work when there is nothing to undo. After
+        any other failure, the job waits for a person. This is the saga pattern (Garcia-Molina and Salem, 1987).
 
         Args:
             name: The compensation's name, 1..255 bytes. It must be unique among the job's compensations. They outlast
@@ -437,7 +438,7 @@ class Context:
         return self._steps.atake(name, AddCompensation(call))
 
     def drop_compensation(self, name: str) -> None:
-        """Drop a compensation at a point of no return, so that it never runs. This is a step.
+        """Drop one compensation that is no longer needed, so that it never runs. This is a step.
 
         Args:
             name: The name under which it was added. If there is none, the job is dead with a `StepError`.
@@ -447,6 +448,19 @@ class Context:
     def adrop_compensation(self, name: str) -> _Async[None]:
         """`drop_compensation` for async code, with the same argument."""
         return self._steps.atake(name, DropCompensation())
+
+    def point_of_no_return(self) -> None:
+        """Commit the job to finishing. Call this before a step that can't be undone, such as shipping.
+
+        If a cancel has been committed, the job stops here and compensates. Otherwise this drops all compensations.
+        Until the run ends, a cancel then needs `force`, and after any final failure the job waits for a person.
+        A second call changes nothing. In a child, or if a compensation follows, the job is dead with a `StepError`.
+        """
+        self._steps.take(POINT, PointOfNoReturn())
+
+    def apoint_of_no_return(self) -> _Async[None]:
+        """`point_of_no_return` for async code. It first waits for the steps that are running."""
+        return self._steps.atake(POINT, PointOfNoReturn())
 
     def patched(self, name: str) -> bool:
         """Return whether this job takes the new branch of changed code: `if ctx.patched("fraud check"): …`.
@@ -480,11 +494,7 @@ class Context:
 
     @property
     def _steps(self) -> StepMethods:
-        if self._open_steps is None:
-            raise StepError(
-                f"Job {self.job!r} can't run steps with this context. Use the context that is passed to the handler."
-            )
-        return self._open_steps(self)
+        return self._backend.open_steps(self)
 
     # --- transactions ---------------------------------------------------------------------------------------
 
@@ -518,45 +528,13 @@ class Context:
     def __repr__(self) -> str:
         return f"<Context id={self.id} job={self.job!r} attempt={self.attempt}/{self.max_attempts}>"
 
-    def _stop(self, reason: StopReason | None = None) -> None:
-        """Ask the handler to stop. Without a `reason`, a shutdown has begun, and the handler may still finish.
-
-        The first reason is kept. Only `StopReason.LOST` overrides it.
-        """
-        # Set the reason first, so that another thread that sees `stopping` also sees the reason.
-        if self._stop_reason is None or reason is StopReason.LOST:
-            self._stop_reason = reason
-        self._stopping = True
-
     def _require_transaction(self, what: str) -> Transaction:
-        if self._transaction is None:
+        if (transaction := self._backend.transaction) is None:
             raise TransactionMisuse(
                 f"{what} was used in job {self.job!r}, which has no transaction of its own. Declare the job with "
                 "transactional=True, use ctx.transaction, or open a transaction yourself."
             )
-        return self._transaction
-
-    def _connect(
-        self, on_attach: Callable[[Attachment], None] | None, is_held: Callable[[], bool] | None = None
-    ) -> None:
-        """Set the callbacks that save attachments and check the lease. The worker calls this."""
-        self._on_attach, self._is_held = on_attach, is_held
-
-    def _set_arguments(self, arguments: Mapping[str, Any]) -> None:
-        """Show the job's arguments. The worker calls this."""
-        self.arguments = MappingProxyType(arguments)
-
-    def _allow_steps(self, open_steps: Callable[[Context], StepMethods]) -> None:
-        """Set the function that returns the attempt's steps. The worker calls this."""
-        self._open_steps = open_steps
-
-    def _restart(self, attempt: int, deadline: datetime) -> None:
-        """Count attempts and the timeout from a checkpoint. The worker calls this."""
-        self.attempt, self.deadline = attempt, deadline
-
-    def _join(self, transaction: Transaction | None) -> None:
-        """Give the handler its transaction. The worker calls this."""
-        self._transaction = transaction
+        return transaction
 
 
 class ProcessContext(Context):

@@ -16,7 +16,7 @@ from rowlock.errors import EnqueueValueError
 from rowlock.model.batches import HEADER, Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.settlement import State
-from rowlock.model.steps import RUN_HEADER
+from rowlock.model.steps import CONTINUED_HEADER, RUN_HEADER
 from rowlock.model.validation import (
     KEY_BYTES,
     PRIORITY_MAX,
@@ -56,8 +56,8 @@ class EnqueueOptions(TypedDict, total=False):
     """The options of `job.using(…)`. None means that an option isn't given."""
 
     key: str | int | UUID | None
-    """Prevents duplicates: at most one job with the same name and key is pending or running. 1..1,024 bytes of UTF-8,
-    not blank. An int or a UUID is used as its string."""
+    """Prevents duplicates: at most one job with the same name and key is pending or running. A dead or blocked saga
+    keeps its key, too. 1..1,024 bytes of UTF-8, not blank. An int or a UUID is used as its string."""
     run_at: datetime | None
     """When the job is due: a datetime with a time zone, at most 9999-12-31. In the past means now."""
     delay: Duration | None
@@ -281,7 +281,7 @@ def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
 def headers_text(value: object, batch: Batch | None) -> str | None:
     """Validate the headers and add the batch id. Return JSON, or None without headers. Raises EnqueueValueError."""
     headers = check_headers(value, what="headers", error_class=EnqueueValueError)
-    for own in (HEADER, RUN_HEADER):  # drop them, because a handler may forward all of `ctx.headers`
+    for own in (HEADER, RUN_HEADER, CONTINUED_HEADER):  # a handler may forward all of `ctx.headers`
         headers.pop(own, None)
     if batch is not None:
         headers[HEADER] = str(batch.id)

@@ -227,8 +227,9 @@ class ConfiguredJob(Generic[P, H]):
         Args:
             connection: A SQLAlchemy Session, scoped_session or Connection; for `aenqueue` their async forms. Or a
                 connection of psycopg, asyncpg, psycopg2, PyMySQL, mysqlclient or sqlite3. The job is written in its
-                transaction. The default is the connection of `app.bind`, else a short transaction of Rowlock's own.
-            detached: Ignore a bound connection.
+                transaction. The default is the connection of `app.bind` or of a transactional job, else Django's, else
+                a short transaction of Rowlock's own.
+            detached: Join no transaction, and commit at once.
             **options: `key`, `delay`, `run_at`, `debounce`, `debounce_max`, `expires`, `timeout`, `priority`, `queue`,
                 `lock`, `headers`, `batch` and `schema`. `EnqueueOptions` has their units and bounds. Each replaces
                 the same option of an earlier `using`.
@@ -384,7 +385,7 @@ class ConfiguredJob(Generic[P, H]):
         Args:
             signal: The kind of signal.
             value: A value of the signal's type, with at most `job.payload_max` bytes as JSON.
-            id: The job's id. Without it, the signal goes to the pending or running job with the `key` of `using`.
+            id: The job's id. Without it, the signal goes to the job that holds the `key` of `using`.
             dedupe: 1..255 bytes, such as a webhook's event id. The job takes only one signal with the same name and
                 `dedupe`.
 
@@ -392,8 +393,8 @@ class ConfiguredJob(Generic[P, H]):
             The id of the job.
 
         Raises:
-            NotFound: No job with this key is pending, running, or stopped with outstanding compensations. Or the job
-                with this id is gone or has succeeded.
+            NotFound: No job with this key is pending, running, or a dead or blocked saga. Or the job with this id
+                is gone or has succeeded. Or the job has begun to compensate.
             EncodeError: The value doesn't fit the signal's type. Nothing is written.
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
             RowlockError: The errors of `enqueue` that are about the connection.
@@ -415,7 +416,7 @@ class ConfiguredJob(Generic[P, H]):
 
         Args:
             published: Which of the job's values to read.
-            id: The job's id. Without it, read the pending or running job with the `key` of `using`, or else the newest.
+            id: The job's id. Without it, read the job that holds the `key` of `using`, or else the newest.
             until: A condition that the value must meet, such as `lambda status: status.stage == "paid"`. The value is
                 polled, so one that is soon replaced can be missed.
             timeout: How long to wait for such a value, 0 to 10 years: seconds, a timedelta or a string such as "5s".

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
+from functools import partial
 from typing import Any, NamedTuple, TypedDict
 from uuid import UUID
 
@@ -12,6 +13,7 @@ from rowlock.errors import ArgumentError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.enqueue_options import key_text
 from rowlock.model.settlement import Ending, Phase, State
+from rowlock.model.steps import Compensation
 from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_int, check_span, shown
 
 SEARCH_LENGTH = 200
@@ -45,6 +47,10 @@ class JobFilter(TypedDict, total=False):
     """The minimum age since the job's creation."""
     waiting: bool
     """True matches only the pending jobs that sleep, or wait for a signal or their children."""
+    step: str | None
+    """The name of a step in which the job waits, or else of the step that it has begun last."""
+    compensation: str | None
+    """How far a saga is: "outstanding", "past_point", "running", "done" or "dropped". "None" matches other jobs."""
     search: str | None
     """Words, at most 200 characters in all. Each must be the job's id, or a part of its name, key, last error, lock
     or arguments. Case is ignored, and there are no wildcards."""
@@ -64,9 +70,9 @@ def _key(value: object, what: str) -> str:
     return _text(key_text(value), what)
 
 
-def _state(value: object, what: str) -> str:
-    if value not in _STATES:
-        raise ArgumentError(f"{what} is {shown(value)}. Use one of {', '.join(_STATES)}.")
+def _one_of(choices: list[str], value: object, what: str) -> str:
+    if value not in choices:
+        raise ArgumentError(f"{what} is {shown(value)}. Use one of {', '.join(choices)}.")
     return str(value)
 
 
@@ -122,7 +128,7 @@ FILTERS: Mapping[str, FilterField] = {
         "State",
         "STATE",
         f"Only jobs in this state: {', '.join(_STATES)}. The last three are kinds of pending jobs.",
-        check=_state,
+        check=partial(_one_of, _STATES),
         type=StrEnum("StateChoice", _STATES),
         short="-s",
     ),
@@ -163,6 +169,16 @@ FILTERS: Mapping[str, FilterField] = {
     ),
     "waiting": FilterField(
         "Waiting in a step", "", "Only jobs that sleep, or wait for a signal or children.", check=_flag, type=bool
+    ),
+    "step": FilterField("Step", "NAME", "Only jobs that wait in this step, or have begun it last."),
+    "compensation": FilterField(
+        "Compensation",
+        "WORD",
+        f"Only sagas in this phase: {', '.join(Compensation)}.",
+        "compensation",
+        partial(_one_of, [*Compensation, "None"]),
+        example="running",
+        matches_null=True,
     ),
     "search": FilterField(
         "Search",

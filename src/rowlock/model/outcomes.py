@@ -127,10 +127,11 @@ class Snooze(Outcome):
 
 
 class Waits(Snooze):
-    """The outcome of a step that waits. `what` follows "waiting for". It is internal."""
+    """The outcome of a step that waits. `what` follows "waiting for". A wait for children has no `delay`. Internal."""
 
-    def __init__(self, delay: Duration, what: str) -> None:
-        super().__init__(delay)
+    def __init__(self, delay: Duration | None, what: str) -> None:
+        super().__init__(delay or 0)
+        self.is_for_children = delay is None
         self.what = what
 
 

@@ -27,6 +27,8 @@ class ProblemKind(StrEnum):
     """Jobs are due whose name or signature no running worker declares."""
     HELD_BY_SESSION = "held_by_session"
     """Workers can't take jobs, because a database session holds their rows or the limit lock."""
+    HELD_VACUUM = "held_vacuum"
+    """An old transaction, a replication slot or a standby keeps PostgreSQL's vacuum from removing dead rows."""
     OVERRUN = "overrun"
     """Jobs still run after their timeout. Their next attempts wait until they have ended."""
     HELD_LOCK = "held_lock"

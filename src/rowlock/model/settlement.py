@@ -49,6 +49,22 @@ class State(StrEnum):
     CANCELLED = "cancelled"
 
 
+class Hold(StrEnum):
+    """Why no worker may claim a pending job."""
+
+    DEBOUNCE = "debounce"
+    """It is debounced, and no claim has ever been able to see it. It always has a row in `rowlock_debounce`."""
+    DEBOUNCE_AGAIN = "debounce_again"
+    """It is debounced, but claims could see it before it was postponed."""
+    CHILDREN = "children"
+    """It waits for its children, and has no `run_at`."""
+    COMPENSATION = "compensation"
+    """It waits for its compensations, and has no `run_at`."""
+
+
+DEBOUNCED = frozenset({Hold.DEBOUNCE, Hold.DEBOUNCE_AGAIN})
+
+
 class Phase(StrEnum):
     """The four kinds of pending jobs. Filters accept them in place of a state."""
 
@@ -57,7 +73,7 @@ class Phase(StrEnum):
     RETRYING = "retrying"
     """It has used an attempt or is the retry of another job, and the next one isn't due yet."""
     WAITING = "waiting"
-    """It sleeps in a step, or waits for a signal or its children."""
+    """It sleeps in a step, or waits for a signal, its children or its compensations."""
     SCHEDULED = "scheduled"
     """Its first attempt isn't due yet."""
 
@@ -78,6 +94,8 @@ class ErrorCategory(StrEnum):
     RETRIED = "retried"
     """An attempt failed, and another job repeats its work, as for Celery's `retry`. Both jobs have this category."""
     ATTEMPTS_EXHAUSTED = "attempts_exhausted"
+    ABANDONED = "abandoned"
+    """The worker has given up waiting for a saga's handler, which may still be running."""
     CANCELLED = "cancelled"
     EXPIRED = "expired"
     REJECTED = "rejected"
@@ -85,6 +103,10 @@ class ErrorCategory(StrEnum):
     SCHEMA_MISMATCH = "schema_mismatch"
     CORRUPT_PAYLOAD = "corrupt_payload"
     INVALID_POLICY = "invalid_policy"
+
+
+DECISIONS = frozenset({ErrorCategory.CANCELLED, ErrorCategory.REJECTED})
+"""The categories of a job that has ended on purpose. Only these make a saga compensate."""
 
 
 # --- how an attempt ended ------------------------------------------------------------------------------------
@@ -172,6 +194,8 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     """The delay until the job is due again, counted from the database's current time."""
     at: datetime | None = None
     """The job is due at this instant, or now if it has passed."""
+    hold: Hold | None = None
+    """What the job waits for instead of a time."""
     refund: bool = False
     """Whether this attempt is excluded from the job's attempt count."""
     handed_back: bool = False
@@ -190,20 +214,15 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     """The name and key of the job that repeats this one's work. It gets the error, too."""
     waits_for: str | None = None
     """What a step waits for, for the log."""
-    step_failed: bool = False
-    """Whether the handler has ended with a step's final failure."""
     yields_to_cancel: bool = False
-    """Whether a cancel request counts despite a success, if the job may not end."""
+    """Whether a cancel request counts despite a success, if the job is a saga."""
     abandoned: bool = False
     """Whether the handler is still running."""
 
     @property
     def gives_up(self) -> bool:
         """Whether the job's work is given up for good. After any other death, a person decides that."""
-        if self.state is not State.DEAD:
-            return self.state is State.CANCELLED
-        has_crashed = self.error_class in {class_path(HandlerKilled), class_path(SystemExit)}
-        return self.step_failed or has_crashed or self.category in {ErrorCategory.REJECTED, ErrorCategory.TIMED_OUT}
+        return self.state is State.CANCELLED or self.category in DECISIONS
 
     @property
     def size(self) -> int:
@@ -329,7 +348,10 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
             return Settlement(id, token, State.PENDING, "snooze", delay_ms=0, refund=True, attachment=attachment)
         case Snooze(delay=delay):
             what = value.what if isinstance(value, Waits) else None
-            return Settlement(id, token, State.PENDING, "snooze", whole_ms(delay), refund=True, waits_for=what)
+            hold = Hold.CHILDREN if isinstance(value, Waits) and value.is_for_children else None
+            return Settlement(
+                id, token, State.PENDING, "snooze", whole_ms(delay), hold=hold, refund=True, waits_for=what
+            )
         case Retry() if last:
             return Settlement(id, token, State.DEAD, "retry", category=ErrorCategory.ATTEMPTS_EXHAUSTED)
         case Retry(at=datetime() as at):

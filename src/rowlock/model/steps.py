@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextvars import ContextVar
 from datetime import datetime
 from enum import StrEnum
 from typing import Any, Generic, NamedTuple, NoReturn, Protocol, TypeVar
@@ -20,11 +22,19 @@ Until = Callable[[T], object] | None
 NAME_BYTES = 255
 """The maximum size of a step's name, a signal's name and a signal's `dedupe`."""
 
+POINT = "point of no return"
+"""The name of the step that `ctx.point_of_no_return` saves."""
+
 RUN_HEADER = "rowlock-run"
-"""The name of the header that stores the number of a job's run, once the job has continued as new."""
+"""The name of the header that stores the number of a job's run, after `continue_as_new` or a restart."""
+CONTINUED_HEADER = "rowlock-continued"
+"""The name of the header that marks a job whose first arguments `continue_as_new` has replaced."""
 
 declared_signals: WeakSet[Signal[Any]] = WeakSet()
 """The signals of this process. The command line checks a value against those with its name."""
+
+outer_error: ContextVar[BaseException | None] = ContextVar("rowlock_outer_error", default=None)
+"""The exception that the program was handling when the handler began. A worker can run in an `except` block."""
 
 
 class Compensation(StrEnum):
@@ -32,6 +42,8 @@ class Compensation(StrEnum):
 
     OUTSTANDING = "outstanding"
     """It has added some, and they haven't begun."""
+    PAST_POINT = "past_point"
+    """Its run has passed the point of no return, which has dropped them. Only `force` cancels the job."""
     RUNNING = "running"
     """They have begun, so its handler doesn't run again. If the job is dead, one of them has failed."""
     DONE = "done"
@@ -182,12 +194,16 @@ class DropCompensation(NamedTuple):
     """A call of `ctx.drop_compensation`."""
 
 
+class PointOfNoReturn(NamedTuple):
+    """A call of `ctx.point_of_no_return`."""
+
+
 class Patched(NamedTuple):
     """A call of `ctx.patched`."""
 
 
 Wait = Sleep | SignalWait | ChildrenWait
-Marker = AddCompensation | DropCompensation | Patched
+Marker = AddCompensation | DropCompensation | PointOfNoReturn | Patched
 Request = Wait | Marker
 
 
@@ -211,9 +227,26 @@ class HasSteps(Protocol):
         """None until the handler takes its first step."""
         ...
 
+    record: Any
+    """The claimed record."""
+
+    def context(self) -> Any:
+        """Return the handler's context."""
+
+    def open_steps(self, context: Any) -> object:
+        """Create `steps`."""
+
+
+def _prepare(attempt: HasSteps) -> None:
+    if (error := sys.exception()) is not None:
+        outer_error.set(error)
+    if attempt.record.has_steps:  # the handler may return before its first step
+        attempt.open_steps(attempt.context())
+
 
 def call_handler(attempt: HasSteps, handler: Callable[..., Any], *arguments: Any) -> Any:
     """Call a sync handler. Do this inside the middleware, which then sees a wait as an ordinary outcome."""
+    _prepare(attempt)
     value = error = None
     try:
         value = handler(*arguments)
@@ -226,6 +259,7 @@ def call_handler(attempt: HasSteps, handler: Callable[..., Any], *arguments: Any
 
 async def acall_handler(attempt: HasSteps, handler: Callable[..., Any], *arguments: Any) -> Any:
     """`call_handler` for an async handler."""
+    _prepare(attempt)
     value = error = None
     try:
         value = await handler(*arguments)

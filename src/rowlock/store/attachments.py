@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached, feature_named
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
 

@@ -28,9 +28,9 @@ from rowlock.errors import (
     RowlockError,
     TransactionConflict,
 )
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.driver.interrupts import is_system_error
 from rowlock.store.dialects.connector import listed
-from rowlock.store.interrupts import is_system_error
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import driver_error, error_number
 
 # Only the message distinguishes login and TLS errors from an outage. libpq gives no SQLSTATE for a failed connection,
@@ -80,6 +80,27 @@ def translated(db: SqlContext) -> Generator[None]:
         if is_sync and isinstance(error, OSError) and not is_system_error(error):
             raise  # a signal's exception
         raise unavailable(db, error) from error
+
+
+def connect_error(db: SqlContext, error: Exception) -> RowlockError:
+    """Return the error for a failed connection. Raise it outside `except`, or its context may leak the password."""
+    if isinstance(error, RowlockError):
+        return error
+    if is_bad_dsn(db, error):
+        return refused(db, error, "the connection string", "it can't be parsed")
+    failure = connect_failed(db, error)
+    failure.__cause__ = error
+    return failure
+
+
+def pool_is_full(db: SqlContext, opened: int, limit: float) -> DatabaseUnavailable:
+    """Return the error for a call that has waited too long for one of a pool's connections."""
+    if opened < limit:
+        return unavailable(db, TimeoutError(), "the login got no answer")
+    return DatabaseUnavailable(
+        f"The connection pool of database {db.name!r} is full, with {opened} in use. Make fewer calls at once, for "
+        f"example with enqueue_many, or raise database.{db.declared_name}.pool."
+    )
 
 
 def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseUnavailable:
@@ -187,6 +208,8 @@ def inactive_transaction_error(error: InvalidRequestError, what: str) -> Rowlock
             f"{what}: your transaction had already failed, so it accepts no more statements. Roll back, and run the "
             "whole transaction again."
         )
+    if error.code == "isce":  # SQLAlchemy's code for concurrent use
+        return ConnectionTypeError(f"{what}: another task is using your session. Await one write after the other.")
     return ConnectionTypeError(
         f"{what}: your session, or the transaction of its `with` block, has already ended. Pass an open session or "
         "connection instead."

@@ -12,8 +12,8 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
 MAX_FREE_REQUEUES = 9

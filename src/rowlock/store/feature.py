@@ -13,8 +13,8 @@ from rowlock.model.attachments import Attachment
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
-from rowlock.store.db import SqlContext
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext
 
 Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
 

@@ -17,9 +17,9 @@ from rowlock.model.batched import batched
 from rowlock.model.percentiles import BINS, percentile
 from rowlock.model.validation import check_int
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.row_format import MAX_CHECKED, RowFormat
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import uncached
 
 MINUTE = timedelta(minutes=1)

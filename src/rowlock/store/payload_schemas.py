@@ -20,9 +20,9 @@ from rowlock.errors import RowlockError
 from rowlock.model.payload.fingerprint import fingerprint as fingerprint_of
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext
 
 log = logging.getLogger("rowlock")
 

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from sqlalchemy import TextClause, text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import SqlContext
-from rowlock.store.direct import fetch
+from rowlock.store.connections.driver.direct import fetch
 from rowlock.store.qualify import qualified
+from rowlock.store.sql_context import SqlContext
 
 _PARAMETER = re.compile(r":(?!rl_now\b)(\w+)")
 _text = lru_cache(maxsize=256)(text)

@@ -16,8 +16,9 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 
-from rowlock.store import connection_events, schema
-from rowlock.store.db import SqlContext
+from rowlock.store import schema
+from rowlock.store.connections.driver import connection_events
+from rowlock.store.sql_context import SqlContext
 
 _TABLE = re.compile(
     r"""'[^']*'|"[^"]*"|`[^`]*`|--.*"""  # literals, quoted names and comments stay as they are

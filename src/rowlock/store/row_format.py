@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.model.validation import shown
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
 
 T = TypeVar("T")

@@ -9,8 +9,9 @@ from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Tex
 
 from rowlock.model.payload.fingerprint import MAX_LENGTH
 from rowlock.model.percentiles import BINS
-from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE, VERSION_QUEUE
+from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE
 from rowlock.store.dialects.ddl import Index
+from rowlock.store.types import HOLDS_KEY, IS_SAGA
 from rowlock.store.utc_datetime import Instant
 
 metadata = MetaData()
@@ -29,7 +30,7 @@ job = Table(
     Column("queue", String(128), nullable=False, server_default=text("'default'")),
     Column("priority", Integer, nullable=False, server_default=text("100")),
     Column("state", String(16), nullable=False, server_default=text("'pending'")),
-    Column("run_at", Instant, nullable=False, info={"default_now": True}),
+    Column("run_at", Instant, info={"default_now": True}),  # NULL during a hold that no time ends
     Column("attempt", Integer, nullable=False, server_default=text("0")),
     Column("max_attempts", Integer, nullable=False),
     Column("timeout_ms", Integer, nullable=False),
@@ -57,6 +58,21 @@ job = Table(
         "checks": {
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
             "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
+            "rowlock_job_finished": "(finished_at IS NULL) = (state IN ('pending', 'running'))",
+            "rowlock_job_hold": (
+                "(hold IS NULL AND wait_key <> 'held') OR (state = 'pending' AND wait_key = 'held'"
+                " AND (run_at IS NULL OR (coalesce(hold, '') IN ('debounce', 'debounce_again')"
+                " AND compensation IS NULL)))"
+            ),
+            "rowlock_job_due_time": "(run_at IS NULL) = (coalesce(hold, '') IN ('children', 'compensation'))",
+            "rowlock_job_compensating": (
+                "(coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead')"
+            ),
+            "rowlock_job_compensation": (
+                "compensation IS NULL OR (state <> 'succeeded' AND (compensation = 'dropped'"
+                " OR (compensation = 'done' AND state IN ('dead', 'cancelled'))"
+                f" OR ({IS_SAGA} AND state <> 'cancelled' AND expires_at IS NULL)))"
+            ),
         },
         "blobs": ("job", "fingerprint", "payload", "key", "queue", "headers", "error_class"),
         # Generated columns emulate partial indexes: each is NULL in the rows that the index would exclude.
@@ -67,7 +83,7 @@ job = Table(
             ),
             (
                 "active_key varbinary(2049) GENERATED ALWAYS AS"
-                f" (if(state IN ('pending', 'running') AND `key` IS NOT NULL, {_KEY_AND_JOB}, NULL)) VIRTUAL"
+                f" (if({HOLDS_KEY} AND `key` IS NOT NULL, {_KEY_AND_JOB}, NULL)) VIRTUAL"
             ),
             (
                 "done_key varbinary(2049) GENERATED ALWAYS AS"
@@ -157,6 +173,7 @@ step = Table(
     Column("name", String(255), primary_key=True),
     Column("kind", String(16), primary_key=True),
     Column("number", Integer, nullable=False),
+    Column("in_order", Integer, nullable=False, server_default=text("0")),
     Column("status", String(16), nullable=False),
     Column("value", Text, nullable=False),
     Column("signal_name", String(255)),
@@ -273,6 +290,7 @@ cancel = Table(
     Column("id", BigInteger, primary_key=True, autoincrement=False),
     Column("asked_at", Instant, nullable=False),
     Column("asked_by", String(255)),
+    Column("forced", Integer, nullable=False, server_default=text("0")),
 )
 """Cancel requests for running jobs. A row is deleted once it is applied."""
 
@@ -421,7 +439,6 @@ INDEXES = (
         "version",
         "job, fingerprint, queue, wait_key, priority, run_at, id",
         where=BY_VERSION,
-        postgresql=f"job, fingerprint, {VERSION_QUEUE}, wait_key, priority, run_at, id",
         mysql="pending_version, queue, wait_key, priority, run_at",
     ),
     # For finding expired leases, and pending jobs without attempts left.
@@ -440,7 +457,7 @@ INDEXES = (
         job.name,
         "active_key",
         "key, job",  # the key comes first, so that its prefix finds jobs of any name
-        where="state IN ('pending', 'running') AND key IS NOT NULL",
+        where=f"{HOLDS_KEY} AND key IS NOT NULL",
         # DESC, because InnoDB takes gap locks around a reused key. In ascending order, those locks could block inserts
         # of jobs without a key.
         mysql="active_key DESC",
@@ -465,15 +482,15 @@ INDEXES = (
     Index(
         job.name,
         "letters",
-        "state, id, queue, job, error_category, error_class, finished_at",
+        "state, id, queue, job, error_category, error_class, finished_at, compensation",
         where="state IN ('dead', 'blocked', 'cancelled')",
     ),
-    # For the jobs that may not end.
+    # For sagas that compensate, or wait for a person.
     Index(
         job.name,
-        "owing",
+        "saga",
         "compensation, state, id",
-        where="compensation IN ('outstanding', 'running')",
+        where=IS_SAGA,
         mysql="compensation",  # without the state, the entry of an ordinary job never changes
     ),
     Index(attempt.name, "job_id", "job_id, id"),
@@ -504,6 +521,10 @@ INDEXES = (
     Index(wait_list.name, "opens", "queue, opens_at"),
     Index(wait_list.name, "reserved", "opens_at", where="waiting_since IS NOT NULL", mysql="opens_at"),
 )
+
+# These grow with the history. For the other tables, autovacuum's defaults come sooner.
+for _table in job, attempt, result, progress, batch, batch_job, step, signal:
+    _table.info["is_busy"] = True
 
 # A caller's `schema_translate_map` is for the application's tables. SQLAlchemy has no public way to exempt a Table.
 for _table in metadata.tables.values():

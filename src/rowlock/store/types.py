@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -99,6 +100,10 @@ UNPARK = (
     f"hold = NULL, wait_key = CASE WHEN coalesce(lock_name, limit_name) IS NULL THEN '{READY}' ELSE '{LIMITED}' END"
 )
 """The SET clause that ends a hold, and takes a job off its wait list. A retry could be stuck on a deleted list."""
+IS_SAGA = "compensation IN ('outstanding', 'past_point', 'running')"
+"""The condition for a saga, and of the partial index `rowlock_job_saga`. A saga is never succeeded or cancelled."""
+HOLDS_KEY = f"(state IN ('pending', 'running') OR {IS_SAGA})"
+"""The condition for an active job, whose key no other job can have. A dead or blocked saga is one, too."""
 
 
 class JobVersion(NamedTuple):
@@ -135,9 +140,24 @@ class VersionSet:
         self.lease_ms: Mapping[tuple[str, str], int] = ByVersion(lease_ms)
         content = sorted((*version, lease) for version, lease in lease_ms.items())
         self.id = hashlib.sha256(ascii(content).encode()).hexdigest()[:32]
+        seconds = [each / 1000 for each in lease_ms.values()] or [1.0]  # an empty set claims nothing
+        self.lease_range_s = min(seconds), max(seconds)
 
     def __len__(self) -> int:
         return len(self.lease_ms)
+
+
+class ClaimTicket:
+    """The identity of one claim. The worker chooses it, so that it can find the records if the response is lost."""
+
+    def __init__(self) -> None:
+        self.nonce = secrets.token_hex(12)
+        self.is_used = False
+        """Whether the claim got far enough to commit. One that failed to connect isn't in doubt."""
+        self.is_limited = False
+        """Whether it ended while claiming jobs with a lock or a limit. Those commit first, and the others second."""
+        self.is_partial = False
+        """Whether it returned the records of its first commit, and lost the response to its second."""
 
 
 @dataclass(frozen=True)
@@ -153,6 +173,13 @@ class Source:
     """The names of the jobs whose lease is never extended in this way."""
     by_version: bool = False
     """Whether to read each version's jobs separately, because the queue has a backlog of unknown jobs."""
+    ticket: ClaimTicket | None = None
+
+    def use_nonce(self) -> str:
+        """Return the prefix for the tokens of a claim that is about to be sent."""
+        ticket = self.ticket or ClaimTicket()
+        ticket.is_used = True
+        return ticket.nonce
 
 
 @dataclass
@@ -197,6 +224,8 @@ class Claimed(NamedTuple):
     """Whether the job has a lock or a limit. If so, its settlement can unblock other jobs."""
     leased_at: float = float("-inf")
     """A time of `lease_clock` after the claim's waits for locks, and before the lease began."""
+    has_steps: bool = False
+    """Whether an earlier attempt has saved a step."""
 
     @property
     def is_row(self) -> bool:
@@ -400,8 +429,10 @@ class SettleResult(StrEnum):
     SETTLED = "settled"
     CANCELLED = "cancelled"
     """Settled as cancelled, because the job had a cancel request and the attempt didn't complete it."""
-    DEFERRED = "deferred"
-    """The job is pending instead, because it may not end yet."""
+    COMPENSATING = "compensating"
+    """The job is pending instead, until its compensations have run."""
+    REQUEUED = "requeued"
+    """The job is pending instead of cancelled, because it has passed its point of no return."""
     LOST = "lost"
     """Nothing was changed, because the attempt didn't own the record any more."""
     REFUSED = "refused"

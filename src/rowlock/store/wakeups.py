@@ -41,6 +41,8 @@ GAP_S = 0.01
 """The minimum seconds between notifications. An insert within this gap extends it to `BURST_GAP_S`."""
 BURST_GAP_S = 0.1
 """The time between two notifications in a burst."""
+THROTTLED_S = BURST_GAP_S + GAP_S
+"""For this long after a notification, its process may insert without sending another."""
 MAX_QUEUES = 1_000
 
 

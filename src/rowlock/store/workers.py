@@ -17,9 +17,9 @@ from sqlalchemy import Select, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext, database_now
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=150)
 """A worker without a heartbeat for this long is considered dead or disconnected."""

@@ -14,7 +14,8 @@ from rowlock.model.context import Context
 from rowlock.model.job import Job
 from rowlock.model.limits import Limit
 from rowlock.model.settings.settings import Settings
-from rowlock.store.database import Database
+from rowlock.store.connections.caller import Binding
+from rowlock.store.connections.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.testing import routing
 from rowlock.testing.work import RunningAttempts
@@ -32,6 +33,7 @@ class CaseAppView:
     declared_limits: Mapping[str, Limit]
     databases: Mapping[str, Database]
     settings: Settings
+    _binding: Binding
     _meter: Meter
     _hooks: Hooks
     _features: Sequence[StoreFeature]
@@ -76,6 +78,7 @@ def app_view_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseAppView
         declared_limits=app.declared_limits,
         databases=case.databases,
         settings=routing.settings_of(app),
+        _binding=app._binding,
         _meter=app._meter,
         _hooks=hooks,
         _lifecycles=app._lifecycles,

@@ -73,5 +73,7 @@ def _listed(found: Sequence[EnqueuedJob], now: datetime, wanted: Wanted | None =
 
 def _state(record: JobRecord, now: datetime) -> str:
     if record.state is State.PENDING:
+        if record.run_at is None:
+            return f"pending, waiting for {record.waits_for}"
         return "pending, due now" if record.run_at <= now else f"pending, due in {record.run_at - now}"
     return f"{record.state}, {record.error_category}" if record.error_category else str(record.state)

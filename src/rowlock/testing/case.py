@@ -15,7 +15,6 @@ from sqlalchemy.engine import URL
 from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.app import App
-from rowlock.databases import in_current_schema, pick
 from rowlock.errors import DeclarationError, KitError, KitValueError, MissingDriver
 from rowlock.features.queue_tables.consumer import TableConsumer
 from rowlock.features.retention.reports import SweepReport
@@ -30,8 +29,9 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
 from rowlock.store.admin import records
 from rowlock.store.admin.records import JobRecord
-from rowlock.store.database import Database
-from rowlock.store.engines import plain_engine
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.engines import plain_engine
+from rowlock.store.connections.registry import in_current_schema, pick
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
 from rowlock.testing.app_view import CaseAppView, app_view_of
@@ -68,8 +68,8 @@ class TestApp:
         app: The application under test.
         now: The clock's initial time, an aware datetime. By default the real time.
         leases: "largest" gives all jobs the longest allowed lease, "declared" their declared leases.
-        engine: An engine to use instead of SQLite files, or a dict of engines by database name. Rowlock creates its
-            tables there, and deletes their rows.
+        engine: A database URL or an engine to use instead of SQLite files, or a dict of them by database name. Rowlock
+            creates its tables there, and deletes their rows.
         connection: A `sqlalchemy.Connection`. Everything runs in its transaction, and is rolled back at the end.
         allow_failures: Don't raise an AssertionError at the end if a handler failed and the test didn't read
             `failures`.
@@ -153,7 +153,7 @@ class TestApp:
     @property
     def schedules(self) -> Schedules:
         """The `app.schedules` API for the test's databases."""
-        return Schedules(self._view, self.app._joined)
+        return Schedules(self._view)
 
     @property
     def limits(self) -> Limits:
@@ -216,7 +216,8 @@ class TestApp:
 
         This includes what handlers enqueue meanwhile, and the jobs of schedules that are due. A handler's exception
         isn't raised here. It fails the test at the end, unless the test reads `failures`. As in a worker, handlers
-        don't see the context variables of the test.
+        don't see the context variables of the test. While `app.lifespan` is open, as in FastAPI's `TestClient`, async
+        handlers run on its event loop, so they can use the application's connection pool.
 
         Args:
             limit: The maximum number of attempts.
@@ -318,7 +319,7 @@ class TestApp:
             NotFound: There is no such job.
         """
         steps = self._one(database).run(of_job, id, values=True).steps
-        ranks = {"patch": 0, "drop": 1, "compensation": 2}
+        ranks = {"patch": 0, "point": 0, "drop": 1, "compensation": 2}
         owners = {step.name: step for step in sorted(steps, key=lambda step: ranks.get(step.kind, 3))}
         return {step.name if owners[step.name] is step else f"{step.kind}:{step.name}": step for step in steps}
 
@@ -418,6 +419,10 @@ class TestApp:
             )
 
     async def _drain(self, limit: int, only: Job[Any, Any] | None, with_schedules: bool) -> int:
+        loop = next((each for each in self._opened().loops if each.is_running()), None)
+        if loop is not None and loop is not asyncio.get_running_loop():
+            there = asyncio.run_coroutine_threadsafe(self._drain(limit, only, with_schedules), loop)
+            return await asyncio.wrap_future(there)
         routing.make_current(self._opened())
         self._draining = True
         try:

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
-from sqlalchemy import Engine, event
+from sqlalchemy import URL, Engine, event
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
@@ -24,25 +24,28 @@ from sqlalchemy.util import greenlet_spawn
 from rowlock.errors import KitError, KitValueError, NotMigrated
 from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
-from rowlock.store import engines, schema
-from rowlock.store.database import Arguments, Database, StoreFunction
+from rowlock.store import schema
+from rowlock.store.connections import engines
+from rowlock.store.connections.database import Arguments, Database, StoreFunction
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.loop_engine import LoopEngine
+from rowlock.store.connections.pool import PoolRules
+from rowlock.store.connections.sqlite_writer import Kind
+from rowlock.store.connections.targets import Target
+from rowlock.store.connections.telemetry import attach_telemetry
+from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.store.driver_errors import translated
-from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.qualify import qualifying
-from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sqlite_writer import Kind
-from rowlock.store.targets import Target
-from rowlock.store.telemetry import attach_telemetry
-from rowlock.store.tenant_database import tenant_name
 from rowlock.store.types import Clock
 from rowlock.testing.transactions import CaseHandlers
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Engines = Engine | AsyncEngine | Mapping[str, Engine | AsyncEngine]
+UrlOrEngine = str | URL | Engine | AsyncEngine
+Engines = UrlOrEngine | Mapping[str, UrlOrEngine]
 
 
 class CaseDatabase(Database):
@@ -51,7 +54,7 @@ class CaseDatabase(Database):
     A `temporary` one is a SQLite file that is deleted after the test, so its commits need not survive a power failure.
     """
 
-    wrong_database_advice = "use t.engine(), or pass your engine to the test kit: TestApp(app, engine=engine)"
+    wrong_database_advice = "use t.engine() or t.url(), or pass your engine or URL: TestApp(app, engine=…)"
 
     def __init__(
         self, name: str, target: Target, *, clock: Clock, schema: str | None = None, temporary: bool = False
@@ -103,7 +106,7 @@ class CaseDatabase(Database):
                 return await self._writer_thread().submit(kind, function, args, kwargs)
             # The function also uses the caller's async connection, which only works on the caller's loop.
             self.engine()
-            own = LoopEngine(engines.async_engine(self, self.target, 1))
+            own = LoopEngine(engines.async_engine(self, self.target, PoolRules(1)))
             try:
                 return await greenlet_spawn(self._on_connection, own.engine.sync_engine, function, args, kwargs)
             finally:
@@ -121,8 +124,9 @@ class ConnectionDatabase(Database):
     def __init__(self, name: str, connection: object, *, clock: Clock, schema: str | None = None) -> None:
         if not isinstance(connection, Connection):
             raise KitValueError(
-                f"`connection` must be a sqlalchemy.Connection, not {type(connection).__name__}. For a Session, pass "
-                "session.connection(). For async code, pass engine= instead."
+                f"TestApp can't use a {type(connection).__module__}.{type(connection).__name__}. Pass a "
+                "sqlalchemy.Connection as connection=, such as session.connection(). For a plain driver or async code, "
+                "pass the test database's URL or engine as engine= instead."
             )
         super().__init__(name, connection.engine, clock=clock, features=FEATURES, schema=schema)
         self.schema = self.dialect.catalog.test_schema(self.url, schema)
@@ -254,12 +258,12 @@ def make_databases(
     targets = _by_name(names, given)
     made: dict[str, Database] = {}
 
-    def make(name: str, target: Connection | Engine | AsyncEngine | None, schema: str | None) -> Database:
+    def make(name: str, target: Connection | UrlOrEngine | None, schema: str | None) -> Database:
         if target is None:
             file = f"sqlite:///{folder / f'{len(made)}.db'}"
             made[name] = db = CaseDatabase(name, file, clock=clock, schema=schema, temporary=True)
             ending.callback(db.close)
-        elif isinstance(target, Engine | AsyncEngine):
+        elif isinstance(target, UrlOrEngine):
             made[name] = db = CaseDatabase(name, target, clock=clock, schema=schema)
             ending.callback(db.close)
             db.run(_empty)
@@ -278,9 +282,7 @@ def make_databases(
     return MappingProxyType(attach_telemetry(made))
 
 
-def _by_name(
-    names: tuple[str, ...], given: Connection | Engines | None
-) -> Mapping[str, Connection | Engine | AsyncEngine]:
+def _by_name(names: tuple[str, ...], given: Connection | Engines | None) -> Mapping[str, Connection | UrlOrEngine]:
     if given is None:
         return {}
     named = given if isinstance(given, Mapping) else {names[0] if len(names) == 1 else "default": given}

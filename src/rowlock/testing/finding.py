@@ -17,7 +17,7 @@ from rowlock.model.validation import shown
 from rowlock.store import payload_schemas
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Filter, JobRecord
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 
 PAGE = 1_000
 

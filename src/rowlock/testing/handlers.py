@@ -12,13 +12,19 @@ from rowlock.errors import KitValueError
 from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.batches import HEADER, Batch
-from rowlock.model.context import Context, StopReason
+from rowlock.model.context import Context, ContextBackend
 from rowlock.model.job import Job
-from rowlock.store.sessions.protocols import NO_CAP
+from rowlock.model.stop import Stop, StopLevel, StopReason
+from rowlock.store.protocols import NO_CAP
 from rowlock.testing.plain_steps import PlainSteps
 from rowlock.testing.transactions import Given, GivenTransaction
 from rowlock.worker import fault_points
 from rowlock.worker.feature import Feature
+
+
+class _DirectCall(ContextBackend[GivenTransaction]):
+    def open_steps(self, context: Context) -> PlainSteps:
+        return PlainSteps()
 
 
 def context(
@@ -78,7 +84,12 @@ def context(
     timeout = timedelta(hours=1) if declared is None else declared.timeout
     if batch is not None:
         headers = {**(headers or {}), HEADER: str(batch.id)}
-    made = Context(
+    backend = _DirectCall()
+    if connection is not None:
+        backend.transaction = GivenTransaction(connection)
+    if stopping or stop_reason is not None:
+        backend.stop = Stop().after(StopLevel.ASKED, stop_reason)
+    return Context(
         id=id,
         job=job if isinstance(job, str) else job.name,
         key=key,
@@ -92,13 +103,8 @@ def context(
         state=state,
         database="default" if batch is None else batch.database,
         schema=schema,
+        backend=backend,
     )
-    made._allow_steps(lambda _: PlainSteps())  # noqa: SLF001 - normally the worker's job
-    if connection is not None:
-        made._join(GivenTransaction(connection))  # noqa: SLF001 - normally the worker's job
-    if stopping or stop_reason is not None:
-        made._stop(stop_reason)  # noqa: SLF001 - normally the worker's job
-    return made
 
 
 @contextmanager

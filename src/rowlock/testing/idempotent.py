@@ -10,10 +10,10 @@ from typing import Any
 from sqlalchemy import Engine
 
 from rowlock.app import App
-from rowlock.databases import in_current_schema
 from rowlock.errors import KitError
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
+from rowlock.store.connections.registry import in_current_schema
 from rowlock.testing import routing
 from rowlock.testing.case import TestApp
 from rowlock.testing.crashes import Crashes
@@ -104,7 +104,7 @@ def _run(
             record = t.jobs.get(id, database=in_current_schema(t.databases, job.database).name)
             if record.state is not State.PENDING:
                 return record.state, observe()
-            t.advance(max(record.run_at - t.now, timedelta(0)))
+            t.advance(max((record.run_at or t.now) - t.now, timedelta(0)))
     finally:
         t.app._hooks.middleware.remove(crashes.middleware)
     raise KitError(

@@ -15,8 +15,8 @@ from rowlock.model.settings.settings import RuntimeSettings
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.counts import counts
-from rowlock.store.database import Database
-from rowlock.store.telemetry import attach_telemetry
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.telemetry import attach_telemetry
 from rowlock.testing import routing, rows
 from rowlock.testing.app_view import CaseAppView
 from rowlock.testing.databases import ConnectionDatabase

@@ -8,11 +8,11 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 
-from rowlock.databases import Databases
 from rowlock.errors import KitError, RowlockError
 from rowlock.model.settings.url import masked
-from rowlock.store.database import Database
-from rowlock.store.targets import given_engines
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import Databases
+from rowlock.store.connections.targets import given_engines
 
 
 @contextmanager

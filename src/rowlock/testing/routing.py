@@ -6,19 +6,20 @@ While a case is open, the application's databases are a `Router`. It finds the t
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import weakref
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from rowlock.app import App, Parts
-from rowlock.databases import Databases
 from rowlock.errors import KitError
 from rowlock.model.settings.settings import DatabaseSettings, JobSettings, Settings
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import Databases
 from rowlock.testing.production import block_real_databases
 from rowlock.testing.results import CaseResults, Drains
 
@@ -33,6 +34,8 @@ class OpenCase:
     """The `TestApp` that opened this test case."""
     if_idle: Callable[[], Drains | None] = lambda: None
     """Returns the `TestApp`, unless a drain or a worker is running its jobs."""
+    loops: list[asyncio.AbstractEventLoop] = field(default_factory=list[asyncio.AbstractEventLoop])
+    """The event loops on which `app.lifespan` is open. In production, its worker would run the jobs there."""
 
 
 _entered: ContextVar[tuple[OpenCase, ...]] = ContextVar("rowlock_cases", default=())
@@ -84,9 +87,18 @@ def other_parts(
         Databases(app._parts.databases.names, lambda: databases),  # noqa: SLF001 - shared with the test kit
         worker=_refuse,
         worker_thread=_refuse,
-        lifespan=lambda _: nullcontext(),
+        lifespan=_lifespan,
     )
     with app._override(parts, results):  # noqa: SLF001 - shared with the test kit
+        yield
+
+
+@asynccontextmanager
+async def _lifespan(app: App) -> AsyncGenerator[None]:
+    with ExitStack() as ending:
+        if (case := current(app)) is not None:
+            case.loops.append(loop := asyncio.get_running_loop())
+            ending.callback(case.loops.remove, loop)
         yield
 
 

@@ -18,7 +18,7 @@ from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import error_class
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.records import JobRecord
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.testing.databases import ConnectionDatabase
 
 

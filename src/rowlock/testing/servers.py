@@ -17,9 +17,9 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import KitError, KitValueError, MissingDriver
 from rowlock.model.settings.url import masked
-from rowlock.store.db import SqlContext
-from rowlock.store.engines import plain_engine
-from rowlock.store.targets import url_of
+from rowlock.store.connections.engines import plain_engine
+from rowlock.store.connections.targets import url_of
+from rowlock.store.sql_context import SqlContext
 
 VARIABLES = {
     "postgresql": "ROWLOCK_TEST_POSTGRES_URL",

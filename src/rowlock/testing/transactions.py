@@ -11,11 +11,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock.errors import KitError, KitValueError
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_transaction import INITIAL_STATE, HandlerTransaction
+from rowlock.store.protocols import PooledSource
 from rowlock.store.qualify import qualifying
-from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.handler_transaction import INITIAL_STATE, HandlerTransaction
-from rowlock.store.sessions.protocols import PooledSource
 
 Given: TypeAlias = Connection | Session | AsyncConnection | AsyncSession
 

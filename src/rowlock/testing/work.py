@@ -14,9 +14,10 @@ from typing import NamedTuple, cast
 
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.sql.lease import LeasedRows
-from rowlock.model.context import Context, StopReason
+from rowlock.model.context import Context
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import handler_traceback
+from rowlock.model.stop import StopReason
 from rowlock.store.jobs.cancel_requests import cancels_of_running
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
@@ -116,7 +117,7 @@ def _poll_cancel(attempt: Attempt) -> None:
         return
     if not (found := slots.db.run(cancels_of_running, [attempt.id])):
         return
-    cancel = partial(attempt.cancel, may_be_undone=found[attempt.id])
+    cancel = partial(attempt.cancel, found[attempt.id])
     if attempt.task is None or threading.get_ident() == slots.resources.thread:
         cancel()
     else:
@@ -130,5 +131,5 @@ def _time_out(attempt: Attempt) -> None:
     if threading.get_ident() == resources.thread:
         attempt.on_deadline()
         return
-    attempt.show_stop(StopReason.DEADLINE)
+    attempt.ask_to_stop(StopReason.DEADLINE)
     resources.threads.call(attempt.on_deadline)

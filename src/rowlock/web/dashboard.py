@@ -30,6 +30,7 @@ from rowlock.model.error_text import frames_of, innermost_frame
 from rowlock.model.job_filter import FILTERS
 from rowlock.store.admin import forms
 from rowlock.web import words
+from rowlock.web.buttons import allowed
 from rowlock.web.errors import check_request, report
 from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import NEEDS_SCHEMA, PageContext, Views, visible_databases
@@ -47,8 +48,8 @@ from rowlock.web.pages import (
     schedules,
     update,
     workers,
+    workflows,
 )
-from rowlock.web.sagas import allowed
 from rowlock.worker.application import AppView
 from rowlock.worker.process.endpoint import exposition
 from rowlock.worker.process.endpoint.backlog import Backlog
@@ -116,6 +117,7 @@ class _Dashboard:
             "/jobs/{id:int}/update": (update.form, update.update),
             "/change": (actions.preview, actions.change),
             "/failures": (failures.failures, None),
+            "/workflows": (workflows.workflows, None),
             "/charts": (charts.charts, None),
             "/batches": (batches.batches, None),
             "/batches/{id:int}": (batches.batch, None),

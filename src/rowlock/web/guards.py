@@ -14,11 +14,11 @@ from ipaddress import ip_address
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-from rowlock.databases import pick
 from rowlock.model.access import Access
 from rowlock.model.settings.url import Password
 from rowlock.store.admin import logins
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import pick
 from rowlock.web.throttle import PER_CLIENT, Throttle, address_limits, addresses
 from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.error_log import log

@@ -19,13 +19,13 @@ from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues, table_queues
 from rowlock.admin.schemas.scope import Scope, all_schemas
 from rowlock.admin.workers import Workers
-from rowlock.databases import pick
 from rowlock.features.schedules.operations import Schedules
 from rowlock.model.access import Access
 from rowlock.model.settlement import State
 from rowlock.model.validation import parsed_id, shown
-from rowlock.store.admin.counts import total
-from rowlock.store.database import Database
+from rowlock.store.admin.counts import unresolved
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import pick
 from rowlock.web.guards import TOKEN, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView
@@ -76,7 +76,6 @@ class PageContext:
         """The prefix of the dashboard inside another application."""
         self.path: Mapping[str, Any] = request.path_params
         self.by = self.access.name
-        self._totals: dict[tuple[str, State], tuple[int, bool]] = {}
         self.can_cover_all = True
         """Whether this page also exists for all schemas at once."""
         self._pinned: str | None = self.path.get("database")
@@ -221,17 +220,11 @@ class PageContext:
 
     @property
     def failed(self) -> int:
-        """The number of dead and blocked jobs and rows, for the menu. Views pass `badge` to avoid these queries."""
+        """The number of jobs and rows that need a person, for the menu. Views pass `badge` to avoid these queries."""
         # The menu leads to all schemas, even from a page that can show only one.
         scope = self.scope if self.can_cover_all or "database" in self.path else Scope(self.schemas or [self.db])
         return sum(scope.read(self._failed).values())
 
     def _failed(self, conn: Connection, db: Database) -> int:
         rows = sum(each.dead for each in table_queues(conn, db, self.views.app, FAILED))
-        return rows + sum(self.total(conn, db, state)[0] for state in FAILED)
-
-    def total(self, conn: Connection, db: Database, state: State) -> tuple[int, bool]:
-        """Return the number of jobs in a state, and whether it is estimated. A request counts each state once."""
-        if (db.name, state) not in self._totals:
-            self._totals[db.name, state] = total(conn, db, state)
-        return self._totals[db.name, state]
+        return rows + unresolved(conn, db)

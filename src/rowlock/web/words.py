@@ -24,6 +24,7 @@ CATEGORIES: dict[str, str] = {
     ErrorCategory.TIMED_OUT: "took too long",
     ErrorCategory.RETRIED: "asked to run again",
     ErrorCategory.ATTEMPTS_EXHAUSTED: "its worker died, or it asked for one more attempt",
+    ErrorCategory.ABANDONED: "took too long, and its handler may still be running",
     ErrorCategory.REJECTED: "gave up",
     ErrorCategory.CANCELLED: "cancelled",
     ErrorCategory.EXPIRED: "expired",

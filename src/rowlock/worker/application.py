@@ -11,7 +11,8 @@ if TYPE_CHECKING:
     from rowlock.model.job import Job
     from rowlock.model.limits import Limit
     from rowlock.model.settings.settings import Settings
-    from rowlock.store.database import Database
+    from rowlock.store.connections.caller import Binding
+    from rowlock.store.connections.database import Database
     from rowlock.store.feature import StoreFeature
     from rowlock.worker.monitoring.events import Hooks
     from rowlock.worker.monitoring.metrics import Meter
@@ -43,6 +44,11 @@ class AppView(Protocol):
     @property
     def declared_limits(self) -> Mapping[str, Limit]:
         """The limits that `app.limit(…)` declared, by name."""
+        ...
+
+    @property
+    def _binding(self) -> Binding:
+        """The transactions that writes can join."""
         ...
 
     @property

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from rowlock.errors import StartRefused
-from rowlock.store.database import Database
+from rowlock.store.connections.database import RENEWAL_CONNECTIONS, Database
 from rowlock.worker.application import AppView
 from rowlock.worker.consumer import Consumer, consumers_of
 from rowlock.worker.registry import jobs_of, queues_of, slots_of
@@ -63,6 +63,6 @@ def refuse_small_pool(db: Database, need: ConnectionBudget) -> None:
     theirs = f" + {need.consumed_tables} for subscriptions" if need.consumed_tables else ""
     raise StartRefused(
         f"Database {db.name!r}: pool={db.pool} is too small. A worker needs {slots}{theirs} + {PER_DATABASE} for the "
-        f"database = {need.connections} connections. Outside the pool, lease renewal uses {PER_DATABASE} and the "
-        f"listener 1. Set database.{db.name}.pool to at least {need.connections}, or remove it."
+        f"database = {need.connections} connections. Outside the pool, lease renewal uses {RENEWAL_CONNECTIONS} and "
+        f"the listener 1. Set database.{db.name}.pool to at least {need.connections}, or remove it."
     )

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature
 

@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
+from rowlock.store.connections.database import Use
+from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.wait_lists import has_parked_jobs
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
-from rowlock.worker.claim.producer import JobClaimer, Producer
+from rowlock.worker.claim.producer import JobClaimer, LeaseClaimer, Producer
 from rowlock.worker.claim.slots import SettlementWriter, Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.consumer import Consumer
@@ -93,16 +95,25 @@ class DatabaseWorker:
         """Whether the services rest while they have no work."""
         self._poll_s = app.settings.job.poll_ms / 1000
         self._tasks: dict[Service, asyncio.Task[None]] = {}
+        self._shared_poller: Poller | None = None
         if queues:
             self._serve_jobs(app, queues)
         for service in (*self._serving, *self._pollers, *self.producers):
             service.limiter = group.limiters.get(db.name)
         for consumer, sizes in consumers.items():
-            services = consumer.services(sizes, resources, self._handling, self._health)
-            self.producers += services.producers
-            self._pollers += services.maintenance
-            self._feature_services += services.maintenance
-            self.renewal_services += services.renewal
+            self._serve_consumer(consumer, sizes)
+        claimers = (producer.claimer for producer in self.producers)
+        self.doubts = [each.doubts for each in claimers if isinstance(each, LeaseClaimer) and each.doubts]
+
+    def _serve_consumer(self, consumer: Consumer, sizes: Mapping[str, int]) -> None:
+        services = consumer.services(sizes, self._resources, self._handling, self._health)
+        self.producers += services.producers
+        if self._shared_poller is not None:
+            for producer in services.producers:
+                producer.waits_for_poller = self._shared_poller.holds_up
+        self._pollers += services.maintenance
+        self._feature_services += services.maintenance
+        self.renewal_services += services.renewal
 
     def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
         db, resources, registry, health = self.db, self._resources, self.registry, self._health
@@ -154,6 +165,10 @@ class DatabaseWorker:
             self._job_claimers[producer] = claimer
         renewal = RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments)
         self.renewal_services.append(renewal)
+        if db.tenant is None:
+            self._group.can_renew = renewal.is_connected
+        for producer in self.producers:
+            producer.can_renew = self._group.can_renew
         self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
         rescuer = Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake)
         announcer = Announcer(
@@ -163,9 +178,14 @@ class DatabaseWorker:
         context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)
         self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
         self._pollers += self._feature_services
+        self._share_polls(announcer, settler, renewal)
+
+    def _share_polls(self, announcer: Announcer, settler: Settler, renewal: RenewedLeases) -> None:
+        db, health, poll_s = self.db, self._health, self._poll_s
         services = [*self._serving, *self._pollers, *self.producers]
         if not self._rests:
-            self._pollers.append(Poller(db, health("poller"), services, poll_s=poll_s))
+            self._pollers.append(shared := Poller(db, health("poller"), services, poll_s=poll_s))
+            self._shared_poller, self._group.is_slow = shared, shared.is_late
             return
         group = self._group
         poller = TenantPoller(db, health("poller"), services, poll_s=poll_s, schemas=len(group.tenants))
@@ -173,7 +193,7 @@ class DatabaseWorker:
             service.let_rest(poller.rest_s, poll_s)
         if len(group.pollers) >= GROUP_SIZE:  # the first rounds of all schemas would keep a core busy for long
             poller.postpone_first_rounds()
-        if registry.limits:  # operators can change a limit only after it is declared
+        if self.registry.limits:  # operators can change a limit only after it is declared
             announcer.first_rest_s = 0.0
         poller.is_apart = group.limiters[db.name].is_failing(poller.line)
         group.pollers.append(poller)
@@ -181,10 +201,11 @@ class DatabaseWorker:
 
     def start(self) -> None:
         """Start all services."""
-        self.db.keep_connection()
         self.start_settling()
         if self.db.tenant is None and (schemas := self._group.pollers):
-            self._pollers.append(GroupPoller(self.db, self._health("tenants"), schemas, poll_s=self._poll_s))
+            self._pollers.append(
+                GroupPoller(self.db, self._health("tenants"), schemas, poll_s=self._poll_s, is_slow=self._group.is_slow)
+            )
         for service in [*self._serving, *self._pollers, *self.producers]:
             self._start(service)
 
@@ -221,7 +242,7 @@ class DatabaseWorker:
         for settler in self._settlers:
             await settler.flush()
         with suppress(*DATABASE_FAILURES):  # buffered attachments are best effort
-            await self._attachments.write(self.db)
+            await in_line(Line.SETTLE, self._attachments.write(self.db))
 
     async def leave(self) -> None:
         """Record this worker's exit, and flush its history counts."""
@@ -245,7 +266,8 @@ class DatabaseWorker:
     @property
     def is_busy(self) -> bool:
         """Whether a claimed record isn't settled yet."""
-        return any(slots.open > 0 for slots in self.slots) or self.running > 0 or self.backlog > 0
+        in_doubt = any(each.is_waiting for each in self.doubts)
+        return in_doubt or any(slots.open > 0 for slots in self.slots) or self.running > 0 or self.backlog > 0
 
     async def has_due_work(self) -> bool:
         """Return whether a served queue has a due record, even if it has to wait for a lock or a limit."""
@@ -260,6 +282,7 @@ class DatabaseWorker:
     async def finish(self) -> None:
         """Stop claiming, and wait until every claimed record has its outcome."""
         await asyncio.wait(self._stop_producers())
+        await asyncio.gather(*(each.wait() for each in self.doubts))
         for slots in self.slots:
             await slots.until(lambda slots=slots: slots.open <= 0)
 
@@ -290,6 +313,7 @@ class DatabaseWorker:
         for slots in self.slots:
             slots.deadline_timer.stop()
         await end_all(self._tasks.values())
+        await end_all(each.task for each in self.doubts if each.task)
         if self._processes is not None:
             await self._processes.aclose()
         for service in self._pollers:
@@ -298,7 +322,7 @@ class DatabaseWorker:
         for settler in self._settlers:
             await settler.close()
         await self._handling.aclose()
-        await self.db.release_connection()
+        await self.db.close_pool(Use.WORKER)
 
     def wake(self) -> None:
         """Trigger a claim for all queues."""
@@ -318,6 +342,8 @@ class DatabaseWorker:
                 producer.wake()
             elif queues and producer.slots.queue in queues:
                 producer.enqueued()
+        for service in self._feature_services:
+            service.notified(queues or ())
 
     def _on_written(self) -> None:
         for producer in self.producers:

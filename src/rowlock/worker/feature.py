@@ -14,7 +14,7 @@ from rowlock.model.job import Job
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import AppView
 from rowlock.worker.findings import Finding

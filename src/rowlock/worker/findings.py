@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from typing import NamedTuple
 
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.lease_length import DeclaredHandler, lease_problem
 
 

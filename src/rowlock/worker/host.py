@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NoReturn, Protocol, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 
 from sqlalchemy.exc import OperationalError
 
-from rowlock.databases import current_schema
 from rowlock.errors import StepError
-from rowlock.model.context import Context
+from rowlock.model.context import Context, ContextBackend
+from rowlock.store.connections.registry import current_schema
 from rowlock.store.driver_errors import unavailable
 from rowlock.store.jobs.renew import renew_one
 from rowlock.store.lease_clock import monotonic
@@ -22,6 +22,8 @@ from rowlock.worker.lease_length import LEASE_MARGIN
 
 if TYPE_CHECKING:
     from rowlock.worker.attempts.attempt import Attempt
+    from rowlock.worker.claim.slots import Slots
+    from rowlock.worker.settler import Settler
 
 
 class Host(Protocol):
@@ -48,10 +50,10 @@ class Host(Protocol):
         ...
 
 
-class HostedAttempt:
+class HostedAttempt(ContextBackend[Any]):
     """A copy of the running attempt that can be pickled, for a host's pool. Create it in the job's handler."""
 
-    ended = transaction = None
+    ended = None
 
     def __init__(self) -> None:
         attempt = current.get()
@@ -62,9 +64,14 @@ class HostedAttempt:
 
     def context(self) -> Context:
         """Return the job's `Context`. It describes the job, and refuses steps."""
-        context = Context(**self._fields)
-        context._allow_steps(_refuse_steps)  # noqa: SLF001
-        return context
+        return Context(**self._fields, backend=self)
+
+    def open_steps(self, context: Context) -> NoReturn:
+        """Raise `StepError` for the job of `context`."""
+        raise StepError(
+            f"The task {context.job!r} can't run steps, because each of its retries is a new job without the saved "
+            "steps. Move the steps into a plain job (`@app.job`), and enqueue that job from the task."
+        )
 
     @contextmanager
     def running(self) -> Generator[None]:
@@ -82,9 +89,24 @@ class HostedAttempt:
 
 
 def lease_left_s() -> float:
-    """Return the seconds until the running job's lease ends, unless it is renewed. Call it in the job's handler."""
+    """Return the seconds until the running job must stop, unless its lease is renewed. Call it in its handler."""
     attempt = cast("Attempt", current.get())
-    return attempt.renewed_at + attempt.lease_s - monotonic()
+    return attempt.deadline.left_s if attempt.may_reclaim else attempt.renewed_at + attempt.lease_s - monotonic()
+
+
+def outlast_lease(*, allowed: bool) -> None:
+    """Let the running job continue after its lease, until its timeout. The worker claims it again as soon as it can.
+
+    Pass `allowed=True` only if no later attempt would start the work again. A job with a lock or a limit still stops.
+    """
+    attempt = cast("Attempt", current.get())
+    attempt.may_reclaim = allowed and not attempt.record.limited and attempt.is_held()
+
+
+def since_outage_s() -> float:
+    """Return the seconds since this worker's last outage has ended, or infinity. Call it in a job's handler."""
+    slots = cast("Slots", cast("Attempt", current.get()).owner)
+    return cast("Settler", slots.settler).health.outage.ago_s
 
 
 def cover_time_limit(seconds: float) -> None:
@@ -105,10 +127,3 @@ def cover_time_limit(seconds: float) -> None:
                 attempt.record, attempt.lease_s = record, lease_s
         except OperationalError as error:  # another connection has the write lock
             raise unavailable(db, error) from error
-
-
-def _refuse_steps(context: Context) -> NoReturn:
-    raise StepError(
-        f"The task {context.job!r} can't run steps, because each of its retries is a new job without the saved steps. "
-        "Move the steps into a plain job (`@app.job`), and enqueue that job from the task."
-    )

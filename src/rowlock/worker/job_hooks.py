@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 
 from rowlock.model.attachments import Attachment
 from rowlock.store.attachments import save_if_current
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.feature import Attached
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.types import Claimed
 
 PACE_S = 0.95

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from rowlock.model.job import Job
 from rowlock.model.settings.settings import Settings
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 
 LEASE_MARGIN = timedelta(seconds=10)
 """On SQLite, a derived lease is this much longer than the timeout."""

@@ -16,7 +16,7 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from rowlock.store.sessions.file_lock import try_lock
+from rowlock.store.file_lock import try_lock
 from rowlock.worker import forks, this_process
 
 STALE_S = 86_400

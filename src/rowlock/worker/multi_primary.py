@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import where
 from rowlock.worker.application import AppView
 

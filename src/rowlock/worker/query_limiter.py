@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from enum import Enum
+
+from rowlock.store.connections.lines import Line, in_line
 
 MAX_QUERIES = 2
 STALL_S = 1.0
 """After this long, a query is probably blocked. Its permit is released, so that other schemas can continue."""
 
 Preparation = Callable[[], Awaitable[None]]
-Line = Enum("Line", "CLAIM POLL UPKEEP")
-"""What a query is for: a claim, a schema's poll for work or cancels, or anything else. No line waits for another."""
 
 
 class QueryLimits:
@@ -67,7 +66,7 @@ class QueryLimiter:
         async with self._locks[waits_in], limits.failing if self.is_failing(line) else limits.healthy():
             try:
                 if self._prepare is not None:
-                    await self._prepare()
+                    await in_line(Line.BLOCKED, self._prepare())
                     self._prepare = None
                 yield
             except Exception:

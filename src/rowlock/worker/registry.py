@@ -30,7 +30,7 @@ from rowlock.model.settlement import (
 )
 from rowlock.model.steps import AttemptSteps
 from rowlock.store.admin.runnable import Known
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView

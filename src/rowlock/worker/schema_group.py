@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from rowlock.store.database import Database
-from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.tenant_database import TenantDatabase
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.lines import Line
+from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.worker.application import AppView
 from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.maintenance.listener import Wake
 from rowlock.worker.maintenance.tenant_poller import TenantPoller
-from rowlock.worker.query_limiter import Line, Preparation, QueryLimiter, QueryLimits
+from rowlock.worker.query_limiter import Preparation, QueryLimiter, QueryLimits
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.resources import WorkerResources
 
@@ -47,6 +48,10 @@ class SchemaGroup:
         self.wakes: dict[Database, Wake] = {}
         """The callback that the listener calls after an enqueue, for each schema."""
         self.tenants = [app.databases[name] for name in tenants if app.databases[name].main is db]
+        self.can_renew: Callable[[], bool] = lambda: True
+        """Returns whether the connection for the renewals of all schemas is open."""
+        self.is_slow: Callable[[], bool] = lambda: False
+        """Returns whether the main schema's poll is late."""
         self.pollers: list[TenantPoller] = []
 
     def handlers(self, db: Database) -> Handlers:

@@ -14,8 +14,9 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from rowlock.model.settlement import Settlement, State
-from rowlock.store.database import Database
-from rowlock.store.sessions.protocols import PooledSource
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.protocols import PooledSource
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
@@ -27,7 +28,7 @@ from rowlock.worker.timeouts import end_all
 MAX_BATCH = 500
 MAX_BATCH_BYTES = 1024 * 1024
 """A batch ends with the settlement that reaches this size, so that a slow server can write it within the timeout."""
-MAX_LOCK_WAITS = 2
+MAX_LOCK_WAITS = 1
 RETRY_S = 0.2
 """The retry interval for a locked row. At most `MAX_LOCK_WAITS` rows wait for their lock on separate connections."""
 MAX_DEFERRED = 32
@@ -57,6 +58,8 @@ class Entry(NamedTuple):
 
 class Settler(Service):
     """Settles the leased records of one table. Use it only on the event loop."""
+
+    line = Line.SETTLE
 
     def __init__(self, db: Database, health: ServiceHealth, source: PooledSource) -> None:
         super().__init__(db, health)
@@ -160,7 +163,7 @@ class Settler(Service):
         self._in_flight = []
         self._size = min(self._max_batch, self._size * 2)
         for entry, result in zip(batch, results, strict=True):
-            if result is SettleResult.BUSY:
+            if _must_wait(entry, result):
                 self._wait_singly(entry)
             else:
                 self._report_result(entry, result)
@@ -293,7 +296,7 @@ class Settler(Service):
         while True:
             try:
                 settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._in_doubt)
-                result = await self.health.query(settle, self.health.timeout_s + self.db.wait_ms / 1000)
+                result = await in_line(Line.BLOCKED, settle, self.db.within(self.health.timeout_s))
             except asyncio.CancelledError:  # the renewer may have taken this statement's commit for a lost lease
                 self._in_doubt.add(token)
                 raise
@@ -302,8 +305,13 @@ class Settler(Service):
                 self.health.failed(error)
                 await asyncio.sleep(pauses.next())
                 continue
-            if result is not SettleResult.BUSY:
+            if not _must_wait(entry, result):
                 self._report_result(entry, result)
                 return
             entry.attempt.extend_renewal()
             await asyncio.sleep(RETRY_S)
+
+
+def _must_wait(entry: Entry, result: SettleResult) -> bool:
+    """Return whether the row is locked, or the renewer is about to claim it again."""
+    return result is SettleResult.BUSY or (result is SettleResult.LOST and entry.attempt.may_reclaim)

@@ -7,17 +7,23 @@ from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rowlock.errors import DatabaseUnavailable
+from rowlock.store.connections.lines import Line, in_line
 
 if TYPE_CHECKING:
-    from rowlock.store.database import Database
+    from rowlock.store.connections.database import Database
 
 T = TypeVar("T")
 RETRY_S = 0.5
 
 
-async def bounded(db: Database, statement: Awaitable[T], seconds: float) -> T:
-    """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable."""
+async def bounded(db: Database, statement: Awaitable[T], seconds: float, line: Line | None = None) -> T:
+    """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable.
+
+    With a `line`, it uses the worker's connections.
+    """
     try:
+        if line is not None:
+            return await in_line(line, statement, db.within(seconds))
         async with db.within(seconds):
             return await statement
     except TimeoutError:

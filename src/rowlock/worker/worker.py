@@ -11,8 +11,9 @@ from typing import Any
 
 from rowlock.errors import StartRefused
 from rowlock.model.validation import counted
-from rowlock.store.database import Database
-from rowlock.store.sessions.handler_pool import Handlers
+from rowlock.store.connections.database import Database, Use
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.lines import Line, in_line
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.background_service import NoProgress, Service
@@ -82,6 +83,7 @@ class Worker:
             for name, need in needs_of(app, queues).items():
                 self.consumers[name] = consumers_of(app, app.databases[name], queues, largest_lease=largest_lease)
                 app.databases[name].for_handlers = need.slots
+                app.databases[name].has_queue_tables = need.consumed_tables > 0
         else:
             self.served = {name: sorted(host.queues) for name in served_databases(app) if self.jobs[name].jobs}
         self._unprepared: dict[str, Preparation] = {}
@@ -160,6 +162,8 @@ class Worker:
         `owns_loop` is False on the application's event loop, whose task factory stays untouched.
         """
         self._on_stuck, self._owns_loop = on_stuck, owns_loop
+        for db in self._app.databases.values():
+            await db.close_pool(Use.CALLS)  # the startup checks have used it, and handlers may never do so
         self.acquire_locks()
         await self._build(max_memory_mb=max_memory_mb)
         assert self._resources is not None
@@ -351,10 +355,10 @@ class Worker:
                 task.cancel()
             if claiming:
                 await asyncio.wait(claiming, timeout=grace)
-            if not await self._within(until - monotonic(), self._wait_for_handlers()):
+            if not await self._within(until - monotonic(), self._wait_for_records()):
                 for db_worker in self.database_workers:
                     db_worker.cut_off()
-                await self._within(CUT_OFF_S, self._wait_for_handlers())
+                await self._within(CUT_OFF_S, self._wait_for_records())
             flushed = await self._within(FLUSH_S, self._flush())
             if flushed:
                 await self._within(FLUSH_S, self._leave())
@@ -400,7 +404,8 @@ class Worker:
             return False
         return True
 
-    async def _wait_for_handlers(self) -> None:
+    async def _wait_for_records(self) -> None:
+        await asyncio.gather(*(each.wait() for db_worker in self.database_workers for each in db_worker.doubts))
         for db_worker in self.database_workers:
             for slots in db_worker.slots:
                 await slots.until(lambda slots=slots: not slots.running)
@@ -413,7 +418,7 @@ class Worker:
         for db_worker in sorted(
             self.database_workers, key=lambda each: each.outage.is_recent
         ):  # failing databases last
-            await db_worker.leave()
+            await in_line(Line.UPKEEP, db_worker.leave())
 
     async def _drain_round(self, limit: int) -> int:
         """Run at most one record, or one batch, of each queue. Return how many records."""

@@ -39,11 +39,12 @@ class Results(FilesystemBackend):
 
 
 app = App(
+    config.database(),
     settings={
         "runtime": {"mode": "worker"},
-        "database": {"default": {"url": config.url, **config.settings}},
+        "database": {"default": config.settings},
         "job": {"lease_ms": int(LEASE * 2_000), "poll_ms": 100},
-    }
+    },
 )
 celery = Celery("chaos", backend=f"{__name__}:Results+file://{config.folder}/results", fixups=[])
 celery.conf.update(worker_concurrency=SLOTS, worker_max_tasks_per_child=8, result_chord_retry_interval=0.5)

@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from chaos.causes import ALL_CLIENTS, BRIEF, Excused
+
 Event = dict[str, Any]
 Findings = Iterator[str | None]
 """A rule yields None for each case that is in order, and a sentence for each violation."""
@@ -52,13 +54,15 @@ class Story:
     def is_dead(self, name: str) -> bool:
         return any(job["state"] == "dead" for job in self.jobs[name])
 
-    def disturbances(self) -> Iterator[tuple[float, float, str | None, int | None]]:
+    def disturbances(self, *, has_started: bool = True) -> Iterator[tuple[float, float, str | None, int | None]]:
         """Yield what can kill a task: its start and end, and the host and process that it is limited to."""
         for kill in self.events["kill"]:
             yield kill["at"], kill["at"] + 1, kill["host"], kill["pid"]
         for fault in self.events["fault"] + self.events["missed"]:
+            if not has_started and fault["kind"] in BRIEF:  # the worker must find a claim whose reply was lost
+                continue
             if fault["component"] in ("database", "network"):  # a worker needs a while to recover
-                host = fault["detail"] if fault["component"] == "network" else None
+                host = fault["detail"] if fault["component"] == "network" and fault["detail"] != ALL_CLIENTS else None
                 yield fault["start"], fault["at"] + self.events["setup"][0]["lease"], host, None
         for stop in self.events["stop"]:  # while only the main process is stopped, tasks keep their leases
             if stop["process"] == "engine" and stop["seconds"] > STALL:
@@ -70,6 +74,23 @@ class Story:
         for before, after in itertools.pairwise(each["at"] for each in self.events["beat"]):
             if after - before > STALL:
                 yield before, after, None, None
+
+    def excused(self) -> Excused:
+        """Ask for each second of each host what would have excused the death of any of its tasks."""
+        stalls, beats = list(self.stalls()), [int(each["at"]) for each in self.events["beat"]] or [0]
+        faults = [each for each in self.disturbances() if each not in stalls]
+        hosts = {each["host"] for each in self.events["start"]}
+        seconds = set(itertools.product(hosts, range(beats[0], beats[-1])))
+        by_faults, by_stalls = (
+            {
+                (host, at)
+                for since, until, only, pid in causes
+                for host, at in seconds
+                if since - CLAIM <= at <= until + CLAIM and only in (None, host) and not pid
+            }
+            for causes in (faults, stalls)
+        )
+        return Excused(len(by_faults), len(by_stalls - by_faults), len(seconds - by_faults - by_stalls))
 
 
 def no_task_is_lost(story: Story) -> Findings:
@@ -102,7 +123,8 @@ def deaths_have_a_cause(story: Story) -> Findings:
             else:  # it was claimed after the try before it, or after its workflow was sent
                 before = [each for each in story.events["workflow"] if name in each["after"]]
                 before += story.tries["end", name, retries - 1]
-                is_explained = any(end >= before[-1]["at"] - CLAIM for _, end, _, _ in story.disturbances())
+                disturbances = story.disturbances(has_started=False)
+                is_explained = any(end >= before[-1]["at"] - CLAIM for _, end, _, _ in disturbances)
             says_why = job["error_class"] or job["error_summary"]
             yield None if is_explained and says_why else f"{name} is dead without a cause: {job}"
 
@@ -174,7 +196,7 @@ def report(folder: Path) -> int:
         lines += [f"{'':21}- {violation}" for violation in violations[:5]]
     [setup], faults = story.events["setup"], len(story.events["fault"])
     counts = f"{len(story.all_jobs):,} jobs, {faults:,} faults, {total:,} violations"
-    text = "\n".join([*lines, "", f"{setup['database']}, seed {setup['seed']}: {counts}"])
+    text = "\n".join([*lines, "", f"{setup['database']}, seed {setup['seed']}: {counts}", *story.excused().lines()])
     (folder / "report.txt").write_text(text)
     print(f"\n{text}\nReport: {folder / 'report.txt'}")
     return int(total > 0)

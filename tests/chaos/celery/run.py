@@ -156,7 +156,9 @@ class CeleryRun:
         self._engine = create_engine(url)
         cleanup.callback(self._engine.dispose)
         (options.output / "results").mkdir()
-        config = Config(plain(url), str(options.output), dict(target.settings), (), host="sender")
+        config = Config(
+            plain(url), str(options.output), dict(target.settings), (), host="sender", sync_engine=options.sync_engine
+        )
         os.environ["CHAOS_CONFIG"] = json.dumps(asdict(config))
         self._program = importlib.import_module("chaos.celery.program")
         cleanup.callback(self._program.app.close)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
+from chaos.causes import LOST_CLAIM
 from chaos.history import Execution, History, Row, group, pid_of
 from chaos.rules.base import Cases, Span, case, label, rule
 
@@ -177,6 +178,28 @@ def quiet(h: History) -> Cases:
             yield case(True, "", span)
 
 
+@rule("lost replies to a claim, without another fault or a stall", minimum=1, under_fault=1)
+def lost_claims(h: History) -> Cases:
+    """A claim whose reply was lost cost no attempt, if its worker could connect again"""
+    lease = h.setup.lease
+    for job in h.jobs.values():
+        for each in h.failed_attempts[job.id]:
+            if each.outcome == "lost" and not h.execution_of(job, each.attempt, each.worker):
+                span = h.local(each.started_at) - lease, h.local(h.lease_end(job, each))
+                message = f"{label(job)} spent attempt {each.attempt} on {each.worker}, which never started it"
+                yield case(not h.causes.could_reconnect(*span, pid_of(each.worker)), message)
+    # A queue table stores neither when a row was claimed, nor by which worker.
+    for item in h.committed_items:
+        table, runs = h.setup.queue_tables.get(item.name, {}), h.executions_by_item[item.id]
+        if table.get("form") == "lease" and runs and runs[0].attempt > 1:
+            message = f"row {item.id} of {item.name} first started at attempt {runs[0].attempt}"
+            yield case(not h.causes.could_reconnect(item.request.at - lease, runs[0].start), message)
+    for fault in (each for each in h.events["fault"] if each.kind == LOST_CLAIM):
+        for worker in h.causes.workers_on(fault.detail, fault.at):
+            if h.causes.could_reconnect(fault.at - lease, fault.at + lease, worker):
+                yield case(True, "", (fault.start, fault.at))
+
+
 @rule("attempts that a shutdown stopped", minimum=2, under_fault=0)
 def shutdowns(h: History) -> Cases:
     """A shutdown gave handlers their time, and `count_interruptions` prevented a second start"""
@@ -195,4 +218,4 @@ def shutdowns(h: History) -> Cases:
                     yield case(given > h.setup.shutdown - 0.02, message, (run.start, run.end))
 
 
-RULES = (fencing, leases, settlements, causes, quiet, shutdowns)
+RULES = (fencing, leases, settlements, causes, quiet, lost_claims, shutdowns)

@@ -77,8 +77,13 @@ def saga_endings(h: History) -> Cases:
             yield case(is_complete, f"{where} succeeded after only the steps {sorted(saga.names('step'))}", saga.span)
             yield case(not saga.events["undoing"], f"{where} succeeded, but has compensated")
             # A saga that dies just after a cancel waits for a person, who may replay it.
-            was_cancelled = saga.first("cancelled") < saga.first("returned") and not saga.events["replay"]
-            yield case(not was_cancelled, f"{where} succeeded, although it returned after a cancel")
+            too_late = min(saga.first("returned"), saga.first("passing"))
+            was_cancelled = saga.first("cancelled") < too_late and not saga.events["replay"]
+            yield case(not was_cancelled, f"{where} succeeded, although it was cancelled in time")
+        elif saga.events["passed"]:
+            reported += 1
+            is_stopped = state == "dead" and not saga.events["undoing"]
+            yield case(is_stopped, f"{where} is {state} or has compensated, after its point of no return", saga.span)
         else:
             left = [name for name in saga.owed if name not in saga.names("undone")]
             reported += state == "dead" and bool(left)
@@ -92,29 +97,23 @@ def saga_endings(h: History) -> Cases:
 
 @rule("sagas that compensated or waited for a person")
 def saga_reasons(h: History) -> Cases:
-    """A saga compensated only after a cancel or a final failure, and waited for a person only after other failures"""
+    """A saga compensated only after a cancel or `Dead`, and waited for a person only after other failures"""
     for saga, family in _families(h):
         if saga.events["undoing"]:
             asked = min(each.first(kind) for each in family for kind in ("cancel", "gave_up"))
-            crashed = any(
-                row.attempt >= each.job.max_attempts and not str(row.error_class).endswith(("PlannedBug", "StepError"))
-                for each in family
-                for row in h.step_attempts[each.job.id]
-            )
-            yield case(asked < saga.undoing_since or crashed, f"{saga.where} compensated for no reason", saga.span)
+            yield case(asked < saga.undoing_since, f"{saga.where} compensated for no reason", saga.span)
         for halt in saga.events["halted"]:
             message = f"{saga.where} waited for a person after {halt.error or halt.category}"
-            yield case(_may_halt(h, saga, halt), message, saga.span)
+            yield case(_may_halt(saga, halt, family), message, saga.span)
 
 
-def _may_halt(h: History, saga: Saga, halt: Row) -> bool:
+def _may_halt(saga: Saga, halt: Row, family: list[Saga]) -> bool:
     if halt.has_begun:
-        return any(action == "dying" for action, *_ in saga.script)
-    if halt.category == "timed_out":  # a worker that shuts down abandons its handlers
-        return h.causes.of_anybody(saga.span[0], halt.at)
+        was_interrupted = any(each.is_within(saga) and each.first("interrupted") < halt.at for each in family)
+        return was_interrupted or any(action == "dying" for action, *_ in saga.script)
     if halt.error == "StepError":
         return len({each.code for each in saga.events["attempt"]}) > 1 and ["signal"] in saga.script
-    return halt.error not in {"", "PlannedFailure", "StepFailed", "Dead"}
+    return halt.category not in {"rejected", "cancelled"}
 
 
 @rule("compensations that had to wait for a newer one")

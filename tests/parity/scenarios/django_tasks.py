@@ -3,7 +3,7 @@
 from django.db import transaction
 
 from parity import kit
-from parity.kit import Process, note, notes, outcome, scenario, until
+from parity.kit import Process, note, notes, outcome, scenario, start_worker, until
 from parity.program import celery
 
 
@@ -37,13 +37,12 @@ def a_replacement_inside_atomic_runs():
     return outcome(hand_over.delay())
 
 
-@scenario(True, server=True)
+@scenario(True, own_worker=True, server=True)
 def beat_goes_on_after_a_lost_connection():
-    beat = Process("beat", conf={"beat_schedule": {"tick": {"task": tick.name, "schedule": 1}}})
+    start_worker()  # a shared one would run the last ticks during the next scenario
+    Process("beat", conf={"beat_schedule": {"tick": {"task": tick.name, "schedule": 1}}})
     until(notes)
     kit.proxy.mode("reset")
     kit.proxy.mode("pass")
     before = len(notes())
-    goes_on = until(lambda: len(notes()) > before + 2)
-    beat.kill()
-    return goes_on
+    return until(lambda: len(notes()) > before + 2)

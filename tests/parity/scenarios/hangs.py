@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import time
-from urllib.error import HTTPError
+from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
 from celery import signals
@@ -30,6 +30,8 @@ def start(*options):
             return urlopen(f"http://127.0.0.1:{port}/healthz/{check}", timeout=30).status == 200
         except HTTPError:
             return False
+        except URLError:  # it doesn't listen yet
+            return None
 
     def probes():
         pong = bool(celery.control.ping([f"w{port}@host"], timeout=1))
@@ -69,7 +71,8 @@ def a_worker_whose_main_process_hangs_fails_its_probes():
     if app:  # the two that it hasn't received go back, and it claims them no more
         assert until(lambda: [job.attempt for job in app.jobs.list(job=once.name, state="pending").items] == [0, 0])
         assert probes() == {False}
-        assert len(app.jobs.list(state="running").items) == 2
+        running = [job.job for job in app.jobs.list(state="running").items]
+        assert running == [audited.name, meet.name], running
     note("go on")
     recovers = until(lambda: probes() == {True})
     return {"fails": fails, "recovers": recovers, "results": list(map(outcome, results)), "starts": notes().count("a")}

@@ -166,8 +166,8 @@ def a_later_task_of_a_chain_is_revoked():
 
 @celery.task
 def watched(seconds):
-    note("began")
     try:
+        note("began")
         time.sleep(seconds)
     except SoftTimeLimitExceeded:
         note("tidied")

@@ -45,7 +45,7 @@ def a_worker_drops_root_and_keeps_its_home():
         options = [f"--uid={user}", f"--gid={user}"] if user != os.getuid() else []
         worker = Process("worker", "--concurrency=1", *options, PARITY_FOLDER=name, HOME=f"{name}/home")
         visit.delay("ran")
-        until(lambda: (folder / "notes").exists() or "is waiting" in worker.log)
+        until((folder / "notes").exists)
         worker.kill()
         return (folder / "notes").stat().st_uid == user
 

@@ -7,7 +7,7 @@ CREATE TABLE rowlock_job (
   `queue` varchar(128) NOT NULL DEFAULT 'default',
   `priority` integer NOT NULL DEFAULT 100,
   `state` varchar(16) NOT NULL DEFAULT 'pending',
-  `run_at` datetime(6) NOT NULL,
+  `run_at` datetime(6),
   `attempt` integer NOT NULL DEFAULT 0,
   `max_attempts` integer NOT NULL,
   `timeout_ms` integer NOT NULL,
@@ -32,7 +32,7 @@ CREATE TABLE rowlock_job (
   `compensation` varchar(16),
   `nonce` varchar(32),
   pending_version varbinary(2049) GENERATED ALWAYS AS (if(state = 'pending', concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), NULL)) /*M! STORED */,
-  active_key varbinary(2049) GENERATED ALWAYS AS (if(state IN ('pending', 'running') AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
+  active_key varbinary(2049) GENERATED ALWAYS AS (if((state IN ('pending', 'running') OR compensation IN ('outstanding', 'past_point', 'running')) AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
   done_key varbinary(2049) GENERATED ALWAYS AS (if(state = 'succeeded' AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
   exhausted tinyint GENERATED ALWAYS AS (if(state = 'pending' AND attempt >= max_attempts, 1, NULL)) /*M! STORED */,
   pending_expiry datetime(6) GENERATED ALWAYS AS (if(state = 'pending', expires_at, NULL)) /*M! STORED */,
@@ -48,6 +48,16 @@ CREATE TABLE rowlock_job (
 ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_state CHECK (state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled'));
 
 ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_lease CHECK (state <> 'running' OR lease_expires_at IS NOT NULL);
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_finished CHECK ((finished_at IS NULL) = (state IN ('pending', 'running')));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_hold CHECK ((hold IS NULL AND wait_key <> 'held') OR (state = 'pending' AND wait_key = 'held' AND (run_at IS NULL OR (coalesce(hold, '') IN ('debounce', 'debounce_again') AND compensation IS NULL))));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_due_time CHECK ((run_at IS NULL) = (coalesce(hold, '') IN ('children', 'compensation')));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_compensating CHECK ((coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead'));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_compensation CHECK (compensation IS NULL OR (state <> 'succeeded' AND (compensation = 'dropped' OR (compensation = 'done' AND state IN ('dead', 'cancelled')) OR (compensation IN ('outstanding', 'past_point', 'running') AND state <> 'cancelled' AND expires_at IS NULL))));
 
 CREATE TABLE rowlock_attempt (
   id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -117,6 +127,7 @@ CREATE TABLE rowlock_step (
   `name` varchar(255) NOT NULL,
   `kind` varchar(16) NOT NULL,
   `number` integer NOT NULL,
+  `in_order` integer NOT NULL DEFAULT 0,
   `status` varchar(16) NOT NULL,
   `value` longtext NOT NULL,
   `signal_name` varchar(255),
@@ -283,6 +294,7 @@ CREATE TABLE rowlock_cancel (
   `id` bigint NOT NULL,
   `asked_at` datetime(6) NOT NULL,
   `asked_by` varchar(255),
+  `forced` integer NOT NULL DEFAULT 0,
   PRIMARY KEY (id),
   CONSTRAINT rowlock_cancel_asked_at_is_time CHECK (asked_at > '1000-01-01' AND DAYOFMONTH(asked_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(asked_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
@@ -423,7 +435,7 @@ CREATE INDEX rowlock_job_done_key ON rowlock_job (done_key, created_at);
 
 CREATE INDEX rowlock_job_ended ON rowlock_job (state, created_at, id);
 
-CREATE INDEX rowlock_job_owing ON rowlock_job (compensation);
+CREATE INDEX rowlock_job_saga ON rowlock_job (compensation);
 
 CREATE INDEX rowlock_attempt_job_id ON rowlock_attempt (job_id, id);
 
@@ -478,39 +490,44 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at);
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
-(1, 2, 1, 'e8cc8d372a4d55bd5e2f0aa42', 'host:16072-2633d562', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
-(2, 3, 1, 'a3253e902f2486fddc45e59b3', 'host:16072-2633d562', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+(1, 2, 1, '3c01e0d920cdb97851c9452e2', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, 'bc062fbb8ca9f283d0495cd13', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+
+INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
+(1, '2026-01-01 12:00:00', 'cancel', '{"id":10}', 1, NULL);
 
 INSERT INTO rowlock_batch (id, job, request, waits_for, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent) VALUES
 (1, 'summary', '{"name": "summary", "names": ["summary"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "request": {"payload": "{\\"batch\\":{\\"id\\":0,\\"succeeded\\":0,\\"dead\\":0,\\"cancelled\\":0,\\"purged\\":0}}", "fingerprint": "c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417", "key": null, "run_at": null, "delay_ms": null, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": null, "debounce_max_ms": null, "has_new_key": false}, "ended_parameter": "batch", "templates": {}, "values": {}}', 9, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, NULL),
-(2, 'fulfil', '', 10, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, 5);
+(2, 'fulfil', '', 11, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, 5);
 
 INSERT INTO rowlock_batch_job (batch, job_id, outcome, added_by) VALUES
 (1, 8, NULL, NULL),
 (1, 9, NULL, NULL),
-(2, 10, NULL, NULL);
+(2, 11, NULL, NULL);
 
 INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
-(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', 'ec4998c9c396441ee868d8c8267a1953', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 14, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '9502ad280c9cdbdc5855e6d6f5d11445', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
 
 INSERT INTO rowlock_job (id, job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
-(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '905a43efded93a4de6c295e41', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '5af768aaa6cd52a21997e26e00000000'),
-(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, 'e8cc8d372a4d55bd5e2f0aa42', NULL, 'host:16072-2633d562', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'e518242681b5e9993fe8179100000000'),
-(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, 'a3253e902f2486fddc45e59b3', NULL, 'host:16072-2633d562', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '734e5e7d624afac87888cfd200000000'),
-(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, '96218d8a47619cbea6f5db904', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '4208d4b4c4d1c5809459bb3c00000000'),
-(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', '2036-01-02 12:00:00', 0, 3, 30000, NULL, 'c6af43cad067324b7c83fcb65', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '265e0aefe781ca55f1cd51ee00000000'),
-(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'a28fc8a4f76eef047b9314e06', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '6f36787be606ea6b0cc05ca500000000'),
-(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '2c6b371e5f4eb15897e1628e7', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '3f6f96bbdf4c84eccfcbdb8d00000000'),
-(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', '688384cd573b8d8549ba65348', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '9998d86f2d5f0f1ef84e67c600000000'),
-(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'a0590f4ef8ad0d9d252de11800000000'),
-(10, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '32b13f3e9381c59482640f0500000000'),
-(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '275061718b8950e8399c71cd00000000'),
-(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '3e848361f7bac81f8b9fff6800000000'),
-(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, '17defaaf7228ec5706bac42200000000'),
-(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '288d91a83b34a686a40afe7300000000'),
-(15, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '63dae22a1db3e0be2683dcc700000000');
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '22eecdcffa76618cb13f43d31', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '163f3ef188451779b5c29ca400000000'),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, '3c01e0d920cdb97851c9452e2', NULL, 'host:11248-4d800c79', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8759f65276f03a947ca005c300000000'),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, 'bc062fbb8ca9f283d0495cd13', NULL, 'host:11248-4d800c79', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '69a6c7a813a471b5db01bf2a00000000'),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, 'f7beb6deec51dd06d67bd9554', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '851d8954a50ed5b0ef6445ab00000000'),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'c66a345a84e6e2bedb8358415', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00', NULL, 'b287fab96ba022f7b721574c00000000'),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'b8788b365f443144df0d4a366', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'e986f37d69d1c56ceadc6bd500000000'),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '79cab91ac5017a2488a2ab727', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'def38bafa0be32891f4767c700000000'),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', 'd18be9a3c9604a9d1f2a3e718', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'eee5ddc722a7757d6c3b11f700000000'),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '0df9ccddd72c4dd2810433c400000000'),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '142e8d47a8ea678bd0d94e1ba', NULL, 'host:11248-4d800c79', 'cancelled', NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00', 'running', 'f1e1503b8191fc7fd0ba0ecf00000000'),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '7dd840a062142e9e1142de6200000000'),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'afc4c08172c277d209052d5b00000000'),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8b939aad70f48cf799bb787a00000000'),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, '2e36509bf33c271d51f3110300000000'),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, 'e8dc915110817f2f8d3d053e00000000'),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, 'e4bd6fa418159745dadf4dbe00000000');
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
+('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00'),
 ('2fc9753b7552dbb32d447ba69b1c3bd47116261f0f6a6439e647a26072c75ac0', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '2026-01-01 12:00:00'),
 ('30d0593fe7b0b9c7be03fe10ace4a62ae4b3b0f481e70e8025d8e2fe8c0eb12a', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '2026-01-01 12:00:00'),
 ('58d2a4b4756d1d691c52719d51f0aead7099ce463ba7b31462f416c35e207ce1', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00'),
@@ -523,7 +540,7 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
-('installation', '215ac789e8844a7477a85c14d3b34e10'),
+('installation', 'ee0409fcdbea614f66b3f0a30a9c2a28'),
 ('migration:initial', 'done'),
 ('turn', '1');
 
@@ -546,21 +563,24 @@ INSERT INTO rowlock_schedule (id, name, job, fingerprint, request, timing, timin
 INSERT INTO rowlock_signal (id, job_id, name, status, dedupe, value, sent_at, run_number) VALUES
 (1, 7, 'approval', 'new', NULL, 'true', '2026-01-01 12:00:00', NULL);
 
-INSERT INTO rowlock_step (job_id, name, kind, number, status, value, signal_name, batch, until, started_at, saved_at) VALUES
-(4, 'charge', 'step', 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(4, 'cool off', 'sleep', 2, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'charge', 'step', 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'label', 'children', 2, 'waiting', '{"jobs":["note"],"children":[[10,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'approval', 'signal', 2, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'charge', 'step', 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'approval', 'signal', 2, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'charge', 'step', 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00');
+INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch, until, started_at, saved_at) VALUES
+(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\\"text\\":\\"refund\\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00');
 
 INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at) VALUES
-('46ac21fb2900f1e34063e35b93dcfeb1', 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'summary', 'c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417', 7200000, '2026-01-01 12:00:00');
+('78b315e134a188028bfa3cad67b8d23b', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'summary', 'c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417', 7200000, '2026-01-01 12:00:00');

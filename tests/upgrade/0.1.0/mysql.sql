@@ -7,7 +7,7 @@ CREATE TABLE rowlock_job (
   `queue` varchar(128) NOT NULL DEFAULT 'default',
   `priority` integer NOT NULL DEFAULT 100,
   `state` varchar(16) NOT NULL DEFAULT 'pending',
-  `run_at` datetime(6) NOT NULL,
+  `run_at` datetime(6),
   `attempt` integer NOT NULL DEFAULT 0,
   `max_attempts` integer NOT NULL,
   `timeout_ms` integer NOT NULL,
@@ -32,7 +32,7 @@ CREATE TABLE rowlock_job (
   `compensation` varchar(16),
   `nonce` varchar(32),
   pending_version varbinary(2049) GENERATED ALWAYS AS (if(state = 'pending', concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), NULL)) /*M! STORED */,
-  active_key varbinary(2049) GENERATED ALWAYS AS (if(state IN ('pending', 'running') AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
+  active_key varbinary(2049) GENERATED ALWAYS AS (if((state IN ('pending', 'running') OR compensation IN ('outstanding', 'past_point', 'running')) AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
   done_key varbinary(2049) GENERATED ALWAYS AS (if(state = 'succeeded' AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
   exhausted tinyint GENERATED ALWAYS AS (if(state = 'pending' AND attempt >= max_attempts, 1, NULL)) /*M! STORED */,
   pending_expiry datetime(6) GENERATED ALWAYS AS (if(state = 'pending', expires_at, NULL)) /*M! STORED */,
@@ -48,6 +48,16 @@ CREATE TABLE rowlock_job (
 ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_state CHECK (state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled'));
 
 ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_lease CHECK (state <> 'running' OR lease_expires_at IS NOT NULL);
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_finished CHECK ((finished_at IS NULL) = (state IN ('pending', 'running')));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_hold CHECK ((hold IS NULL AND wait_key <> 'held') OR (state = 'pending' AND wait_key = 'held' AND (run_at IS NULL OR (coalesce(hold, '') IN ('debounce', 'debounce_again') AND compensation IS NULL))));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_due_time CHECK ((run_at IS NULL) = (coalesce(hold, '') IN ('children', 'compensation')));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_compensating CHECK ((coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead'));
+
+ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_compensation CHECK (compensation IS NULL OR (state <> 'succeeded' AND (compensation = 'dropped' OR (compensation = 'done' AND state IN ('dead', 'cancelled')) OR (compensation IN ('outstanding', 'past_point', 'running') AND state <> 'cancelled' AND expires_at IS NULL))));
 
 CREATE TABLE rowlock_attempt (
   id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -117,6 +127,7 @@ CREATE TABLE rowlock_step (
   `name` varchar(255) NOT NULL,
   `kind` varchar(16) NOT NULL,
   `number` integer NOT NULL,
+  `in_order` integer NOT NULL DEFAULT 0,
   `status` varchar(16) NOT NULL,
   `value` longtext NOT NULL,
   `signal_name` varchar(255),
@@ -283,6 +294,7 @@ CREATE TABLE rowlock_cancel (
   `id` bigint NOT NULL,
   `asked_at` datetime(6) NOT NULL,
   `asked_by` varchar(255),
+  `forced` integer NOT NULL DEFAULT 0,
   PRIMARY KEY (id),
   CONSTRAINT rowlock_cancel_asked_at_is_time CHECK (asked_at > '1000-01-01' AND DAYOFMONTH(asked_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(asked_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
@@ -423,7 +435,7 @@ CREATE INDEX rowlock_job_done_key ON rowlock_job (done_key, created_at);
 
 CREATE INDEX rowlock_job_ended ON rowlock_job (state, created_at, id);
 
-CREATE INDEX rowlock_job_owing ON rowlock_job (compensation);
+CREATE INDEX rowlock_job_saga ON rowlock_job (compensation);
 
 CREATE INDEX rowlock_attempt_job_id ON rowlock_attempt (job_id, id);
 
@@ -478,39 +490,44 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at);
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
-(1, 2, 1, '1e56c71d6fe30431a6d779f52', 'host:16072-2633d562', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
-(2, 3, 1, '1f92d02e06aef0070e3e94443', 'host:16072-2633d562', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+(1, 2, 1, '117795f00aaae142c199ebbe2', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, '4a9415c9b6e95dc1a21b2e783', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+
+INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
+(1, '2026-01-01 12:00:00', 'cancel', '{"id":10}', 1, NULL);
 
 INSERT INTO rowlock_batch (id, job, request, waits_for, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent) VALUES
 (1, 'summary', '{"name": "summary", "names": ["summary"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "request": {"payload": "{\\"batch\\":{\\"id\\":0,\\"succeeded\\":0,\\"dead\\":0,\\"cancelled\\":0,\\"purged\\":0}}", "fingerprint": "c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417", "key": null, "run_at": null, "delay_ms": null, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": null, "debounce_max_ms": null, "has_new_key": false}, "ended_parameter": "batch", "templates": {}, "values": {}}', 9, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, NULL),
-(2, 'fulfil', '', 10, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, 5);
+(2, 'fulfil', '', 11, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, 5);
 
 INSERT INTO rowlock_batch_job (batch, job_id, outcome, added_by) VALUES
 (1, 8, NULL, NULL),
 (1, 9, NULL, NULL),
-(2, 10, NULL, NULL);
+(2, 11, NULL, NULL);
 
 INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
-(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', 'f68538a506132dab0f398428ed6348de', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 14, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '3b566c7e3a320a9694a3603fd9ada227', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
 
 INSERT INTO rowlock_job (id, job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
-(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '683f979642623492b151c48b1', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'a4f3910509bd81376117eb3e00000000'),
-(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, '1e56c71d6fe30431a6d779f52', NULL, 'host:16072-2633d562', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '3f49ff7e8574b8aba596a2e300000000'),
-(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, '1f92d02e06aef0070e3e94443', NULL, 'host:16072-2633d562', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'ec55b5d2c16020439ad298c200000000'),
-(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, '99461f064888b2b60d0ace464', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '8a3c1618380f94d3fa6305b500000000'),
-(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', '2036-01-02 12:00:00', 0, 3, 30000, NULL, '0b86d566ea50bb0352cbf4595', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '04bb6a0237c047156008465800000000'),
-(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '38c8e0a9642538ee213633586', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'cf7fe1f467a5348f8d2d7aee00000000'),
-(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'b2b5073f97df60f2ad6a8a5c7', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '66af4a1d4a9205c6f8fda7e700000000'),
-(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', '3bfdc8ea60cc77a9d65eb9b18', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '65780f620cef68d32730563c00000000'),
-(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '107f0b591b0a77767693ba9100000000'),
-(10, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'bb33ac879cce089d8e862b3b00000000'),
-(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'a740913c52fadad4d7a865cf00000000'),
-(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '02693ea738fe69e8e051bc3000000000'),
-(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, '76bb05b71cfb847593e405e500000000'),
-(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '746cfee71fa2da26898e87e400000000'),
-(15, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '4bafb6acad01c8b9de563e9500000000');
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '7a5e599a3ae7ada4abd063a41', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '1ec4a473eca0b96a4b6a6b4800000000'),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, '117795f00aaae142c199ebbe2', NULL, 'host:11248-4d800c79', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '3769ab4570d03869457eb37f00000000'),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, '4a9415c9b6e95dc1a21b2e783', NULL, 'host:11248-4d800c79', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '684b53ad5c5cdb4ea9854ee600000000'),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, '433da985fc654b02c72e3aed4', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '14405751a681ddac15df5f5600000000'),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '3d54a439cf500bcd20251f995', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00', NULL, 'ab9978b2d49e122c39a0a40400000000'),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'da782e284319eecb8d8b35026', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '17dbd76bac1771f0546aeca800000000'),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '205a37e112640a982b6368a57', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '353d29b0155811c3b0dbf38700000000'),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', 'f7ea4e38cca89eb998b311bd8', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '084284dd05d5c7efea105aad00000000'),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '223a3f28fde71ce7980b02a900000000'),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'f95a677c4888f8194f824f32a', NULL, 'host:11248-4d800c79', 'cancelled', NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00', 'running', 'd7f99d697db9b7e3116b994900000000'),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'b1b5f2fe765cbab342dbe91200000000'),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '2b9f3128297859beb51d487b00000000'),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'f02ac745134962eda330f07a00000000'),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, 'a2bba5053b5a2cdccdf66e3900000000'),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '281552d9f4918121e452141100000000'),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '0d251f2a98a07a38feec979500000000');
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
+('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00'),
 ('2fc9753b7552dbb32d447ba69b1c3bd47116261f0f6a6439e647a26072c75ac0', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '2026-01-01 12:00:00'),
 ('30d0593fe7b0b9c7be03fe10ace4a62ae4b3b0f481e70e8025d8e2fe8c0eb12a', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '2026-01-01 12:00:00'),
 ('58d2a4b4756d1d691c52719d51f0aead7099ce463ba7b31462f416c35e207ce1', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00'),
@@ -523,7 +540,7 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
-('installation', '4f4e464116bc6f91fdf3f1f7754ba2e7'),
+('installation', 'bce9742866da908e0a351aa3a93dfe61'),
 ('migration:initial', 'done'),
 ('turn', '1');
 
@@ -546,21 +563,24 @@ INSERT INTO rowlock_schedule (id, name, job, fingerprint, request, timing, timin
 INSERT INTO rowlock_signal (id, job_id, name, status, dedupe, value, sent_at, run_number) VALUES
 (1, 7, 'approval', 'new', NULL, 'true', '2026-01-01 12:00:00', NULL);
 
-INSERT INTO rowlock_step (job_id, name, kind, number, status, value, signal_name, batch, until, started_at, saved_at) VALUES
-(4, 'charge', 'step', 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(4, 'cool off', 'sleep', 2, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'charge', 'step', 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'label', 'children', 2, 'waiting', '{"jobs":["note"],"children":[[10,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'approval', 'signal', 2, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'charge', 'step', 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'approval', 'signal', 2, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'charge', 'step', 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00');
+INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch, until, started_at, saved_at) VALUES
+(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\\"text\\":\\"refund\\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00');
 
 INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at) VALUES
-('46ac21fb2900f1e34063e35b93dcfeb1', 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', 7200000, '2026-01-01 12:00:00'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'summary', 'c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417', 7200000, '2026-01-01 12:00:00');
+('78b315e134a188028bfa3cad67b8d23b', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', 7200000, '2026-01-01 12:00:00'),
+('78b315e134a188028bfa3cad67b8d23b', 'summary', 'c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417', 7200000, '2026-01-01 12:00:00');

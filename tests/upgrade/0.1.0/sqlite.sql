@@ -7,7 +7,7 @@ CREATE TABLE rowlock_job (
   "queue" text NOT NULL DEFAULT 'default',
   "priority" integer NOT NULL DEFAULT 100 CHECK (typeof("priority") IN ('integer', 'null')),
   "state" text NOT NULL DEFAULT 'pending' CHECK (typeof("state") IN ('text', 'null')),
-  "run_at" text NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now') || '000') CONSTRAINT run_at_is_time CHECK (run_at IS NULL OR run_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND run_at >= '0001' AND substr(run_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(run_at, 1, 19), '+0 days')),
+  "run_at" text DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now') || '000') CONSTRAINT run_at_is_time CHECK (run_at IS NULL OR run_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND run_at >= '0001' AND substr(run_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(run_at, 1, 19), '+0 days')),
   "attempt" integer NOT NULL DEFAULT 0 CHECK (typeof("attempt") IN ('integer', 'null')),
   "max_attempts" integer NOT NULL CHECK (typeof("max_attempts") IN ('integer', 'null')),
   "timeout_ms" integer NOT NULL CHECK (typeof("timeout_ms") IN ('integer', 'null')),
@@ -32,7 +32,12 @@ CREATE TABLE rowlock_job (
   "compensation" text CHECK (typeof("compensation") IN ('text', 'null')),
   "nonce" text CHECK (typeof("nonce") IN ('text', 'null')),
   CONSTRAINT rowlock_job_state CHECK (state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')),
-  CONSTRAINT rowlock_job_lease CHECK (state <> 'running' OR lease_expires_at IS NOT NULL)
+  CONSTRAINT rowlock_job_lease CHECK (state <> 'running' OR lease_expires_at IS NOT NULL),
+  CONSTRAINT rowlock_job_finished CHECK ((finished_at IS NULL) = (state IN ('pending', 'running'))),
+  CONSTRAINT rowlock_job_hold CHECK ((hold IS NULL AND wait_key <> 'held') OR (state = 'pending' AND wait_key = 'held' AND (run_at IS NULL OR (coalesce(hold, '') IN ('debounce', 'debounce_again') AND compensation IS NULL)))),
+  CONSTRAINT rowlock_job_due_time CHECK ((run_at IS NULL) = (coalesce(hold, '') IN ('children', 'compensation'))),
+  CONSTRAINT rowlock_job_compensating CHECK ((coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead')),
+  CONSTRAINT rowlock_job_compensation CHECK (compensation IS NULL OR (state <> 'succeeded' AND (compensation = 'dropped' OR (compensation = 'done' AND state IN ('dead', 'cancelled')) OR (compensation IN ('outstanding', 'past_point', 'running') AND state <> 'cancelled' AND expires_at IS NULL))))
 );
 
 CREATE TABLE rowlock_attempt (
@@ -96,6 +101,7 @@ CREATE TABLE rowlock_step (
   "name" text NOT NULL CHECK (typeof("name") IN ('text', 'null')),
   "kind" text NOT NULL CHECK (typeof("kind") IN ('text', 'null')),
   "number" integer NOT NULL CHECK (typeof("number") IN ('integer', 'null')),
+  "in_order" integer NOT NULL DEFAULT 0 CHECK (typeof("in_order") IN ('integer', 'null')),
   "status" text NOT NULL CHECK (typeof("status") IN ('text', 'null')),
   "value" text NOT NULL CHECK (typeof("value") IN ('text', 'null')),
   "signal_name" text CHECK (typeof("signal_name") IN ('text', 'null')),
@@ -249,6 +255,7 @@ CREATE TABLE rowlock_cancel (
   "id" integer NOT NULL CHECK (typeof("id") IN ('integer', 'null')),
   "asked_at" text NOT NULL CONSTRAINT asked_at_is_time CHECK (asked_at IS NULL OR asked_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND asked_at >= '0001' AND substr(asked_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(asked_at, 1, 19), '+0 days')),
   "asked_by" text CHECK (typeof("asked_by") IN ('text', 'null')),
+  "forced" integer NOT NULL DEFAULT 0 CHECK (typeof("forced") IN ('integer', 'null')),
   PRIMARY KEY (id)
 );
 
@@ -358,23 +365,23 @@ CREATE TABLE rowlock_wait_list (
 
 CREATE INDEX rowlock_job_due ON rowlock_job (queue, wait_key, priority, run_at, id, attempt, error_category) WHERE state = 'pending';
 
-CREATE INDEX rowlock_job_version ON rowlock_job (job, fingerprint, queue, wait_key, priority, run_at, id) WHERE state = 'pending' AND length(job) >= 0;
+CREATE INDEX rowlock_job_version ON rowlock_job (job, fingerprint, queue, wait_key, priority, run_at, id) WHERE ('' || state) = 'pending' AND length(job) >= 0;
 
 CREATE INDEX rowlock_job_expired ON rowlock_job (lease_expires_at) WHERE state = 'running';
 
 CREATE INDEX rowlock_job_exhausted ON rowlock_job (state, attempt) WHERE state = 'pending' AND attempt >= max_attempts;
 
-CREATE INDEX rowlock_job_expiry ON rowlock_job (expires_at) WHERE state = 'pending' AND expires_at IS NOT NULL;
+CREATE INDEX rowlock_job_expiry ON rowlock_job (expires_at) WHERE ('' || state) = 'pending' AND expires_at IS NOT NULL;
 
-CREATE UNIQUE INDEX rowlock_job_active_key ON rowlock_job (key, job) WHERE state IN ('pending', 'running') AND key IS NOT NULL;
+CREATE UNIQUE INDEX rowlock_job_active_key ON rowlock_job (key, job) WHERE (state IN ('pending', 'running') OR compensation IN ('outstanding', 'past_point', 'running')) AND key IS NOT NULL;
 
 CREATE INDEX rowlock_job_done_key ON rowlock_job (job, key, created_at) WHERE state = 'succeeded' AND key IS NOT NULL;
 
 CREATE INDEX rowlock_job_ended ON rowlock_job (state, created_at, id) WHERE state NOT IN ('pending', 'running');
 
-CREATE INDEX rowlock_job_letters ON rowlock_job (state, id, queue, job, error_category, error_class, finished_at) WHERE state IN ('dead', 'blocked', 'cancelled');
+CREATE INDEX rowlock_job_letters ON rowlock_job (state, id, queue, job, error_category, error_class, finished_at, compensation) WHERE state IN ('dead', 'blocked', 'cancelled');
 
-CREATE INDEX rowlock_job_owing ON rowlock_job (compensation, state, id) WHERE compensation IN ('outstanding', 'running');
+CREATE INDEX rowlock_job_saga ON rowlock_job (compensation, state, id) WHERE compensation IN ('outstanding', 'past_point', 'running');
 
 CREATE INDEX rowlock_attempt_job_id ON rowlock_attempt (job_id, id);
 
@@ -431,39 +438,44 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at) WHERE waiting_since IS NOT NULL;
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
-(1, 2, 1, 'a15600d296500ea48f828c702', 'host:16072-2633d562', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
-(2, 3, 1, '39b3bd1662bf5afcc5ffbc413', 'host:16072-2633d562', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+(1, 2, 1, '753cfea8543ccbe2d5448b4c2', 'host:11248-4d800c79', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, 'e9c2aed4061a4e2d9aa537843', 'host:11248-4d800c79', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+
+INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
+(1, '2026-01-01 12:00:00.000000', 'cancel', '{"id":10}', 1, NULL);
 
 INSERT INTO rowlock_batch (id, job, request, waits_for, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent) VALUES
 (1, 'summary', '{"name": "summary", "names": ["summary"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "request": {"payload": "{\"batch\":{\"id\":0,\"succeeded\":0,\"dead\":0,\"cancelled\":0,\"purged\":0}}", "fingerprint": "c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417", "key": null, "run_at": null, "delay_ms": null, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": null, "debounce_max_ms": null, "has_new_key": false}, "ended_parameter": "batch", "templates": {}, "values": {}}', 9, '2026-01-01 12:00:00.000000', NULL, NULL, NULL, NULL, NULL, NULL, NULL),
-(2, 'fulfil', '', 10, '2026-01-01 12:00:00.000000', NULL, NULL, NULL, NULL, NULL, NULL, 5);
+(2, 'fulfil', '', 11, '2026-01-01 12:00:00.000000', NULL, NULL, NULL, NULL, NULL, NULL, 5);
 
 INSERT INTO rowlock_batch_job (batch, job_id, outcome, added_by) VALUES
 (1, 8, NULL, NULL),
 (1, 9, NULL, NULL),
-(2, 10, NULL, NULL);
+(2, 11, NULL, NULL);
 
 INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
-(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '06943f7c4eafe775f35a5495d02a50e3', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 14, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:05:00.000000');
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', 'f635c2b2c212c5e31ed9e127b09efd5f', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:05:00.000000');
 
 INSERT INTO rowlock_job (id, job, fingerprint, payload, "key", queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
-(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, NULL, 'f6b01f36e4fc6e2596f7f76b1', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '602d0bcc36252af644cad29d00000000'),
-(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00.000000', 1, 1, 30000, NULL, 'a15600d296500ea48f828c702', NULL, 'host:16072-2633d562', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '92b0e5259589e285b778a06000000000'),
-(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00.000000', 1, 3, 30000, NULL, '39b3bd1662bf5afcc5ffbc413', NULL, 'host:16072-2633d562', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '074e8eab57d46146b00334cc00000000'),
-(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, '77d4d424026597dff0b081364', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, '34ef8194575405ad992b049500000000'),
-(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', '2036-01-02 12:00:00.000000', 0, 3, 30000, NULL, '0f4a5c696b306e36341b75895', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, '4a03077c799fbabb12e6cc6d00000000'),
-(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, '10a714bc4a8eaf49ae6553996', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, '82a80df9f58e1df67959eca300000000'),
-(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, 'a5e1d3fedf76b5726f24651a7', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'da44cf5520e127d8a30485a000000000'),
-(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, '{"rowlock-batch":"1"}', '2e37adb1820f14872b1fca2a8', NULL, 'host:16072-2633d562', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '7c5929927b9aa0e66306604c00000000'),
-(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'ee2a2bf8ebc79ba1647adb3400000000'),
-(10, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '6021251b66fc63055d5fe9cd00000000'),
-(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'fd7c09f05281dbcb7265668e00000000'),
-(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'c5187275669faa8f890f0d7900000000'),
-(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00.000000', NULL, 0, NULL, NULL, 'a0843cb928aa6b8097d0000b00000000'),
-(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, 'ab590d0bb9b200d4acc82bc300000000'),
-(15, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, 'ce4565f67701bb8d349c861d00000000');
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, NULL, '2f705b5c17e7a21c88047ebe1', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'e5533a7bada657cbc3eb99d300000000'),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00.000000', 1, 1, 30000, NULL, '753cfea8543ccbe2d5448b4c2', NULL, 'host:11248-4d800c79', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'f24e330305c96078eaa2f65100000000'),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00.000000', 1, 3, 30000, NULL, 'e9c2aed4061a4e2d9aa537843', NULL, 'host:11248-4d800c79', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '891ffe988a9e71cb786c88e700000000'),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, 'bc77919a158ab40d54fc4e404', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'd7491c4cbce56488ad94a83100000000'),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'ca809f1f10b72b5d2e7d1ff65', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00.000000', NULL, '4a06d237be511ccc5227123200000000'),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, '27f9ab45fc3bb075b5c36ae06', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'ccb0b5c520e5a9f24537826800000000'),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, 'bf7a88b8f2addf5eb22b41577', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'a694d2d4eb0f1eb4ebeb721300000000'),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, '{"rowlock-batch":"1"}', 'a395950a6ee95163cfdbd2718', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'bd79f7694335475eb5b5c15500000000'),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '0e761215ed6bb36ab1956e9b00000000'),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '6173d794dd7dae3369efaf4aa', NULL, 'host:11248-4d800c79', 'cancelled', NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00.000000', 'running', '24028c14db192b1ad69fade400000000'),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8ac364a4c7c51b800768c7d500000000'),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '00b3126b75d248a3393c0f7d00000000'),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '989542c8d5cdf6b0b1e3f28e00000000'),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00.000000', NULL, 0, NULL, NULL, '3c50e2447faeb1f3c923a74500000000'),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '50f4591cd0e30f2ff6ab7ca900000000'),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '7df3bde25fb1c690c7b056bd00000000');
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
+('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00.000000'),
 ('2fc9753b7552dbb32d447ba69b1c3bd47116261f0f6a6439e647a26072c75ac0', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '2026-01-01 12:00:00.000000'),
 ('30d0593fe7b0b9c7be03fe10ace4a62ae4b3b0f481e70e8025d8e2fe8c0eb12a', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '2026-01-01 12:00:00.000000'),
 ('58d2a4b4756d1d691c52719d51f0aead7099ce463ba7b31462f416c35e207ce1', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00.000000'),
@@ -476,7 +488,7 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
-('installation', 'c4d1f445441faba9dd52b01183ec5f61'),
+('installation', '5c43e553dd6a2b1eedc681972ffd7b96'),
 ('migration:initial', 'done');
 
 INSERT INTO rowlock_payload_schema (fingerprint, definition) VALUES
@@ -498,21 +510,24 @@ INSERT INTO rowlock_schedule (id, name, job, fingerprint, request, timing, timin
 INSERT INTO rowlock_signal (id, job_id, name, status, dedupe, value, sent_at, run_number) VALUES
 (1, 7, 'approval', 'new', NULL, 'true', '2026-01-01 12:00:00.000000', NULL);
 
-INSERT INTO rowlock_step (job_id, name, kind, number, status, value, signal_name, batch, until, started_at, saved_at) VALUES
-(4, 'charge', 'step', 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(4, 'cool off', 'sleep', 2, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(5, 'charge', 'step', 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(5, 'label', 'children', 2, 'waiting', '{"jobs":["note"],"children":[[10,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(6, 'approval', 'signal', 2, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(6, 'charge', 'step', 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(7, 'approval', 'signal', 2, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(7, 'charge', 'step', 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000');
+INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch, until, started_at, saved_at) VALUES
+(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\"text\":\"refund\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000');
 
 INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at) VALUES
-('46ac21fb2900f1e34063e35b93dcfeb1', 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00.000000'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', 7200000, '2026-01-01 12:00:00.000000'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', 7200000, '2026-01-01 12:00:00.000000'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', 7200000, '2026-01-01 12:00:00.000000'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00.000000'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', 7200000, '2026-01-01 12:00:00.000000'),
-('46ac21fb2900f1e34063e35b93dcfeb1', 'summary', 'c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417', 7200000, '2026-01-01 12:00:00.000000');
+('78b315e134a188028bfa3cad67b8d23b', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'nightly', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', 7200000, '2026-01-01 12:00:00.000000'),
+('78b315e134a188028bfa3cad67b8d23b', 'summary', 'c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417', 7200000, '2026-01-01 12:00:00.000000');

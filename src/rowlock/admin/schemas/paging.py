@@ -22,7 +22,7 @@ from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import AuditEntry
 from rowlock.store.admin.records import MAX_ID, JobRecord
-from rowlock.store.telemetry import TELEMETRY
+from rowlock.store.connections.telemetry import TELEMETRY
 
 T = TypeVar("T", JobRecord, AuditEntry)
 T_co = TypeVar("T_co", covariant=True)

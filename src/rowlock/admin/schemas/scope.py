@@ -8,9 +8,9 @@ from typing import ParamSpec, TypeVar
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import DatabaseUnavailable, EnqueueBusy, LoginRefused, NotFound, TransactionConflict
-from rowlock.store.database import Database, StoreFunction
-from rowlock.store.db import database_now, with_lock_timeout
-from rowlock.store.tenant_database import TenantDatabase
+from rowlock.store.connections.database import Database, StoreFunction
+from rowlock.store.connections.tenant_database import TenantDatabase
+from rowlock.store.sql_context import database_now, with_lock_timeout
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
 P = ParamSpec("P")

@@ -89,7 +89,8 @@ def shared_failures(
         newest, count = group[0][1], sum(each.count for _, each in group)
         first = min((each.first for _, each in group if each.first), default=None)
         cause, schemas = (newest.job, newest.state, newest.category, newest.error), tuple(name for name, _ in group)
-        sums.append(SharedFailure(*cause, count, first, newest.last, record, schemas))
+        compensated = sum(each.compensated for _, each in group)
+        sums.append(SharedFailure(*cause, count, first, newest.last, record, compensated, schemas))
     return sorted(sums, key=_failed_at, reverse=True)
 
 
@@ -115,6 +116,7 @@ def sum_results(found: Mapping[str, BulkResult]) -> BulkResult:
         sum(each.count for each in results),
         sum(each.conflicts for each in results),
         sum(each.unknown for each in results),
+        refused=sum(each.refused for each in results),
     )
 
 

@@ -14,8 +14,8 @@ from rowlock.model.settlement import State
 from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.counts import FailureGroup, survey
 from rowlock.store.admin.records import listed
-from rowlock.store.database import Database
-from rowlock.store.db import in_snapshot
+from rowlock.store.connections.database import Database
+from rowlock.store.sql_context import in_snapshot
 from rowlock.worker.application import AppView
 
 

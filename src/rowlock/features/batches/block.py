@@ -8,16 +8,15 @@ from contextlib import (
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
+    nullcontext,
     suppress,
 )
 from functools import partial
 from types import TracebackType
 from typing import Any
 
-from sqlalchemy.engine import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
-from rowlock.connections import Binding, async_connection, sync_connection
 from rowlock.errors import ConnectionTypeError
 from rowlock.features.batches import callbacks
 from rowlock.features.batches import sql as batches
@@ -25,10 +24,11 @@ from rowlock.features.batches.sql import EnqueuedCallback
 from rowlock.model.batches import Batch
 from rowlock.model.intact import intact
 from rowlock.model.job import Call
-from rowlock.store import operation as operate
-from rowlock.store.database import Database
-from rowlock.store.interrupts import cancellable, guarding
-from rowlock.store.operation import Operation, Step
+from rowlock.store.connections import operation as operate
+from rowlock.store.connections.caller import AMBIENT, Binding, async_connection, sync_connection
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.driver.interrupts import cancellable, guarding
+from rowlock.store.connections.operation import GET_CALLER, Operation, Step
 from rowlock.store.payload_schemas import save_for_enqueue
 
 WHO = "app.batch"
@@ -37,8 +37,8 @@ WHO = "app.batch"
 class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]):
     """A batch that begins with a `with` or an `async with` block.
 
-    If `joined` returns a connection, the block is a savepoint in that connection's transaction. If it returns None, the
-    block opens its own transaction.
+    If `joined` returns a connection, the block is a savepoint in that connection's transaction. Otherwise the
+    block opens a transaction, on a web framework's connection if `joined` returns `AMBIENT`.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     @contextmanager
     def _sync(self) -> Generator[Batch]:
         joined = self._joined()
-        with self._db.begin() if joined is None else _savepoint(self._db, joined) as caller:
+        with (_transaction if joined in (None, AMBIENT) else _savepoint)(self._db, joined) as caller:
             run = partial(operate.run, self._db, caller=sync_connection(caller, who=WHO), what=WHO)
             batch = run(_begin(self._db, self._then))
             with self._binding.bind(caller, WHO):
@@ -88,12 +88,30 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     @asynccontextmanager
     async def _async(self) -> AsyncGenerator[Batch]:
         joined = self._joined()
-        async with self._db.abegin() if joined is None else _asavepoint(self._db, joined) as caller:
+        if (
+            joined is AMBIENT
+            and (asked := self._db.on_framework_thread(self._db.has_ambient_transaction))
+            and await asked
+        ):
+            raise ConnectionTypeError(
+                f"{WHO}: an async block can't join Django's transaction. Use `with app.batch(…)` in sync code, or pass "
+                "detached=True to commit separately."
+            )
+        async with self._db.abegin() if joined in (None, AMBIENT) else _asavepoint(self._db, joined) as caller:
             run = partial(operate.arun, self._db, caller=await async_connection(caller, who=WHO), what=WHO)
             batch = await run(_begin(self._db, self._then))
             with self._binding.bind(caller, WHO):
                 yield batch
             await run(_end_empty(self._db, batch, self._on_empty))
+
+
+@contextmanager
+def _transaction(db: Database, chosen: object) -> Generator[Any]:
+    with (
+        db.ambient_connection(always=True, atomic=True) if chosen is AMBIENT else nullcontext() as ambient,
+        db.begin() if ambient is None else nullcontext(ambient) as conn,
+    ):
+        yield conn
 
 
 @contextmanager
@@ -136,8 +154,7 @@ def _require_transaction(db: Database) -> Operation[None]:
 
 def _begin(db: Database, then: Call) -> Operation[Batch]:
     parameters = then.job._parameters
-    caller: Connection = yield Step(lambda conn: conn)
-    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
+    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, (yield GET_CALLER))
     id: int = yield Step(lambda conn: callbacks.begin(conn, db, then))
     return Batch(id, db.name)
 

@@ -21,9 +21,9 @@ from rowlock.model.job import Call, as_call
 from rowlock.model.job_options import InsertPolicy
 from rowlock.model.limits import fill
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.jobs.insert import Insertion, check_stored
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext
 
 
 class _Callback(InsertPolicy):

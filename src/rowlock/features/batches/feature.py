@@ -20,9 +20,9 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, Requests
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext

@@ -9,7 +9,7 @@ from time import monotonic
 from rowlock.features.batches.callbacks import end_batches, end_batches_of
 from rowlock.features.batches.sql import PAGE, EndedPage, any_open
 from rowlock.model.batched import batched
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from rowlock.admin.filters import checked_id
-from rowlock.databases import pick
 from rowlock.features.batches.sql import BatchStatus, get
-from rowlock.store.db import in_snapshot
+from rowlock.store.connections.registry import pick
+from rowlock.store.sql_context import in_snapshot
 from rowlock.worker.application import AppView
 
 

@@ -14,8 +14,8 @@ from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.counts import table_of
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str, one_of
 
 MAX_CHECKED = 1_000

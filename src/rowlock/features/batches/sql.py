@@ -24,11 +24,11 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.records import MAX_ID
-from rowlock.store.db import SqlContext, now_in_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
-from rowlock.store.jobs.endings import holds_up_parent
+from rowlock.store.jobs.sagas import holds_up_parent
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext, now_in_sql
 from rowlock.store.types import one_of, uncached
 
 PAGE = 100

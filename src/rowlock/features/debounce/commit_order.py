@@ -16,9 +16,9 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
-from rowlock.store.connection_events import listen
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.driver.connection_events import listen
 from rowlock.store.qualify import qualifying
+from rowlock.store.sql_context import SqlContext
 
 MAX_MARKERS = 10_000
 """Max markers per commit. This bounds memory if commits bypass SQLAlchemy, so that markers are never flushed."""

@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import EnqueueBusy
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.probes import Probe
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext

@@ -18,7 +18,7 @@ from rowlock.features.debounce.merge import Merge
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.sql_context import SqlContext, database_now
 
 
 class AppendCalls:

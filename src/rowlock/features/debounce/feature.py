@@ -14,11 +14,11 @@ from rowlock.features.debounce.call import CallStatus
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import last_call
 from rowlock.model.problems import Problem
-from rowlock.model.settlement import State
+from rowlock.model.settlement import DEBOUNCED, State
 from rowlock.store import schema
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, Requests
+from rowlock.store.sql_context import SqlContext
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
 
@@ -60,7 +60,7 @@ class DebounceFeature(Feature):
         if job is None or job.key is None or (last := last_call(sql.rows_of_job(conn, job_id))) is None:
             return None
         if last.job_id is not None:
-            if job.hold is None:
+            if job.hold not in DEBOUNCED:
                 return None
             return "it is debounced, so another enqueue of its key can postpone it", {"debounced": True}
         if job.claimed_at is not None or last.status == CallStatus.SUCCESSOR:

@@ -18,10 +18,11 @@ from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settlement import State
-from rowlock.store.db import SqlContext, database_now
+from rowlock.model.settlement import DEBOUNCED, Hold, State
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.insert import Insertion
-from rowlock.store.types import HELD, LIMITED, READY, KeyedJob
+from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.store.types import KeyedJob
 
 
 class _Burst(NamedTuple):
@@ -71,7 +72,7 @@ class Merge:
         newer = {row.job_id or row.waits_for for row in current if row.id not in self._seen}
         for burst in bursts:
             found = active.get((burst.call.name, burst.call.key))
-            if found is None or found.state == State.RUNNING:
+            if found is None or found.state != State.PENDING:
                 self._merge(burst, found, None)
             elif found.id in locked and found.id not in newer:
                 self._merge(burst, found, locked[found.id])
@@ -116,8 +117,8 @@ class Merge:
         """Release the jobs that only an unreadable call holds. They have its arguments, and their `run_at` applies."""
         ids = {row.job_id for row in self._unreadable if isinstance(row.job_id, int)}  # SQLite can store any type
         for job in sql.jobs_of(self._conn, self._db, ids.difference(except_ids), lock=True).values():
-            if job.hold is not None:
-                sql.update_job(self._conn, job.id, _released(job.lock_name, job.limit_name))
+            if job.hold in DEBOUNCED:
+                transitions.RELEASE.apply(self._conn, self._db, [job.id])
                 self.queues.add(job.queue)
 
     def _find_active(self, bursts: Iterable[_Burst]) -> dict[tuple[str, str], KeyedJob]:
@@ -131,13 +132,13 @@ class Merge:
         """Merge one key. `job` is the locked row of the active job, if that is pending."""
         applied = burst.last.job_id
         if job is not None:
-            is_held = job.hold is not None
+            is_held = job.hold in DEBOUNCED
             if (is_held and applied == job.id) or (applied is None and _can_take(job, burst.call)):
                 self._apply(burst, job)
                 return
             # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies.
             if is_held:
-                sql.update_job(self._conn, job.id, _released(job.lock_name, job.limit_name))
+                transitions.RELEASE.apply(self._conn, self._db, [job.id])
         if applied is not None:  # that job has ended, or an operator has made it due
             self._discard(burst.rows)
         elif active is None:
@@ -155,26 +156,26 @@ class Merge:
             if (enqueued := insertion.results()[0]).created:
                 self.promoted.append((call, enqueued))
                 due_at = max(self._now, call.due_at(burst.first_at))
-                self._write(burst, enqueued.id, sql.HIDDEN, burst.first_at, due_at)
+                self._write(burst, enqueued.id, Hold.DEBOUNCE, burst.first_at, due_at)
 
     def _apply(self, burst: _Burst, job: Any) -> None:
         first_at = min(burst.first_at, job.created_at)
-        hold = sql.HIDDEN if job.hold == sql.HIDDEN else sql.POSTPONED
+        hold = Hold.DEBOUNCE if job.hold == Hold.DEBOUNCE else Hold.DEBOUNCE_AGAIN
         self._write(burst, job.id, hold, first_at, burst.call.due_at(first_at))
 
-    def _write(self, burst: _Burst, job_id: int, hold: str, first_at: datetime, due_at: datetime) -> None:
+    def _write(self, burst: _Burst, job_id: int, hold: Hold, first_at: datetime, due_at: datetime) -> None:
         """Copy the latest call to a locked job. Make the job claimable if it is due, otherwise hide it from claims."""
         request = burst.call.request
-        values: dict[str, object] = {"created_at": first_at, "run_at": due_at, "wait_key": HELD, "hold": hold}
+        values: dict[str, object] = {"created_at": first_at, "run_at": due_at, "hold": hold.value}
         if burst.last.job_id is None:
             values |= _columns(burst.call)
-        if due_at <= self._now and (self._release or hold == sql.POSTPONED):
-            values |= _released(request.lock, request.limit)
+        transitions.DEBOUNCE.apply(self._conn, self._db, [job_id], **values)
+        if due_at <= self._now and (self._release or hold == Hold.DEBOUNCE_AGAIN):
+            transitions.RELEASE.apply(self._conn, self._db, [job_id])
             self.queues.add(request.queue)
             self._discard(burst.rows)
         else:
             self._keep(burst, CallStatus.APPLIED, waits_for=None, job_id=job_id, check_at=due_at)
-        sql.update_job(self._conn, job_id, values)
 
     def _keep(self, burst: _Burst, status: CallStatus, **values: object) -> None:
         sql.update_row(self._conn, burst.last.id, {"status": status.value, "created_at": burst.first_at, **values})
@@ -217,11 +218,7 @@ def _can_take(job: Any, call: DebouncedCall) -> bool:
         return False
     # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.
     stored, new = (job.queue, without_marks(job.fingerprint), job.lock_name, job.limit_name), call.request
-    return job.hold == sql.HIDDEN or stored == (new.queue, without_marks(new.fingerprint), new.lock, new.limit)
-
-
-def _released(lock: str | None, limit: str | None) -> dict[str, object]:
-    return {"wait_key": READY if lock is None and limit is None else LIMITED, "hold": None}
+    return job.hold == Hold.DEBOUNCE or stored == (new.queue, without_marks(new.fingerprint), new.lock, new.limit)
 
 
 def _columns(call: DebouncedCall) -> dict[str, object]:

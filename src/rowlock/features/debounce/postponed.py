@@ -13,8 +13,8 @@ from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str
 
 MAX_CHECKED = 1_000
@@ -29,7 +29,11 @@ def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[
     waiting = select(calls.c.id, calls.c.job_id, job.job, job.state, job.created_at, job.run_at)
     found = fetch(conn, waiting.join_from(calls, schema.job, job.id == calls.c.job_id))
     since = now - max_wait
-    rows = {row.id: row for row in found if row.state == State.PENDING and row.created_at < since and now < row.run_at}
+    rows = {
+        row.id: row
+        for row in found
+        if row.state == State.PENDING and row.created_at < since and now < (row.run_at or now)
+    }
     late = [
         (delay, rows[id])
         for id, each in sql.calls_of(conn, db, rows)

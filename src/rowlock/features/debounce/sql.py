@@ -13,28 +13,23 @@ from sqlalchemy.engine import Connection
 from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
+from rowlock.model.settlement import Hold
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
-from rowlock.store.types import HELD, IS_CANCELLED, as_str, uncached
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import HOLDS_KEY, IS_CANCELLED, as_str, uncached
 from rowlock.store.utc_datetime import LATEST, Instant
 
 T = TypeVar("T", int, str)
 
 PAGE = 200
-HIDDEN = "debounce"
-"""The `hold` of a job that no claim has ever been able to see. Such a job always has a row in `rowlock_debounce`."""
-POSTPONED = "debounce_again"
-"""Like `HIDDEN`, for a job that claims could see before it was postponed."""
-
 SUCCESSORS_PAGE = 50
 """How many successors one poll checks."""
 
-_HAS_PREDECESSOR = (
-    "coalesce((SELECT t.state FROM rowlock_job t WHERE t.id = d.waits_for), '') IN ('pending', 'running')"
-)
+_HAS_PREDECESSOR = f"(SELECT {HOLDS_KEY} FROM rowlock_job t WHERE t.id = d.waits_for) IS TRUE"
 
 
 def key_hash(key: str) -> str:
@@ -121,8 +116,8 @@ def count_calls(conn: Connection, db: SqlContext) -> int:
     statement = f"""
 SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.waits_for
  WHERE (d.check_at IS NULL OR d.check_at <= {db.dialect.scan_now(db)})
-   AND NOT (d.status = '{CallStatus.SUCCESSOR}' AND coalesce(t.state, '') = 'pending'
-            AND t.run_at > {db.dialect.scan_now(db)})"""
+   AND NOT (d.status = '{CallStatus.SUCCESSOR}' AND {HOLDS_KEY} IS TRUE AND t.state <> 'running'
+            AND (t.state = 'pending' AND t.run_at <= {db.dialect.scan_now(db)}) IS NOT TRUE)"""
     return conn.execute(text(statement), db.now_params()).scalar_one()
 
 
@@ -173,11 +168,9 @@ def delete_rows(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
 
 def hold_jobs(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Hide jobs from claims. This transaction must have inserted them."""
-    # One statement for each job: under REPEATABLE READ, MySQL may lock gaps and other rows for a list of ids.
-    if ids:
-        change = f"wait_key = '{HELD}', hold = '{HIDDEN}'"
-        statement = f"UPDATE rowlock_job {db.dialect.index_hints.by_id} SET {change} WHERE id = :id"
-        conn.execute(text(statement), [{"id": id} for id in ids])
+    # Under REPEATABLE READ, MySQL may lock gaps and other rows for a list of ids.
+    for part in batched(sorted(ids), 1 if db.dialect.enqueue.checks_keys_on_own_connection else PAGE):
+        transitions.DEBOUNCE.apply(conn, db, part, hold=Hold.DEBOUNCE.value)
 
 
 def jobs_of(conn: Connection, db: SqlContext, ids: Collection[int], *, lock: bool = False) -> dict[int, Any]:
@@ -204,8 +197,3 @@ def rows_of_job(conn: Connection, id: int) -> list[Any]:
     if (job := job_and_key(conn, id)) is None or job.key is None:
         return []
     return [row for row in rows_of(conn, [key_hash(as_str(job.key))]) if json.dumps(as_str(job.job)) in row.job_names]
-
-
-def update_job(conn: Connection, id: int, values: Mapping[str, object]) -> None:
-    """Set columns of a locked job."""
-    conn.execute(schema.job.update().where(schema.job.c.id == id), values)

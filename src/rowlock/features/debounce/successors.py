@@ -16,9 +16,10 @@ from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.records import listed, phase_of
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.transitions import SAGA
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.utc_datetime import Instant
 
 MAX_SEARCHED = 5_000
@@ -71,7 +72,8 @@ SELECT d.waits_for, d.created_at
         return
     calls = f"{counted(len(late), 'debounced call')} {'is' if len(late) == 1 else 'are'} waiting"
     summary = f"{calls}. The oldest has waited {about(now - late[0].created_at)}"
-    job = next((each for each in listed(conn, db, [late[0].waits_for]) if each.state is State.PENDING), None)
+    ahead = listed(conn, db, [late[0].waits_for])
+    job = next((each for each in ahead if each.state is State.PENDING or each.compensation in SAGA), None)
     if job is None:
         advice = "Start a worker to enqueue the waiting calls. If one is already running, check its log."
         yield Problem(

@@ -10,8 +10,9 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import transitions
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import MovedJob, uncached
 from rowlock.store.utc_datetime import Instant
 
@@ -55,10 +56,6 @@ def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> 
     jobs = dialect.select_jobs("id, job, queue, attempt", ids, "pending")
     lock = f"{jobs} AND expires_at <= :now {dialect.skip_locked()}"
     with db.transaction(conn):
-        if rows := fetch(conn, uncached(lock), params):
-            cancel = (
-                f"state = 'cancelled', finished_at = :now, error_category = '{ErrorCategory.EXPIRED}',"
-                " error_class = NULL, error_summary = NULL"
-            )
-            conn.execute(uncached(dialect.update_jobs(cancel, [row.id for row in rows])), params)
+        rows = fetch(conn, uncached(lock), params)
+        transitions.EXPIRE.apply(conn, db, [row.id for row in rows])
     return [MovedJob(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.EXPIRED) for row in rows]

@@ -10,8 +10,8 @@ from typing_extensions import override
 
 from rowlock.features.progress import sql
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry, StoreFeature
+from rowlock.store.sql_context import SqlContext
 
 
 class ProgressFeature(StoreFeature):

@@ -9,8 +9,8 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.progress import Progress
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached
+from rowlock.store.sql_context import SqlContext
 
 
 def save(conn: Connection, db: SqlContext, reports: Sequence[Attached]) -> None:

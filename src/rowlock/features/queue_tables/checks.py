@@ -9,7 +9,7 @@ from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, declared_lease, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import where
 from rowlock.worker.application import AppView
 from rowlock.worker.findings import handler_problems, not_configured

@@ -16,7 +16,7 @@ from rowlock.model.durations import whole_ms
 from rowlock.model.outcomes import Dead, Retry
 from rowlock.model.settings.settings import Settings
 from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec
 from rowlock.worker.lease_length import LEASE_MARGIN, covering

@@ -13,7 +13,7 @@ from rowlock.features.queue_tables.sql.counts import held_groups
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.validation import counted, shown
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.sql_context import SqlContext, database_now
 
 
 def fifo_problems(

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.store.database import Database
-from rowlock.store.sessions.file_lock import FileLock
+from rowlock.store.connections.database import Database
+from rowlock.store.file_lock import FileLock
 
 
 class SingleProcessLock:

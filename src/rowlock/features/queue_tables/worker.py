@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.validation import counted
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
@@ -77,6 +77,8 @@ class SubscriptionWorker:
             poll_s=rows.timing.poll_ms / 1000,
             excludes=bool(queue.mutex_keys),
         )
+        if self.renewal is not None:
+            self.producer.can_renew = self.renewal.is_connected
         if isinstance(claimer, WriterClaimer):
             claimer.writer.on_free(self.producer.call)
         self.slots.settler.on_written = self.producer.on_capacity

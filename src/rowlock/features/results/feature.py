@@ -13,8 +13,8 @@ from rowlock.features.results.poller import ResultPoller
 from rowlock.model.job import Job
 from rowlock.model.return_type import returns_value
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry
+from rowlock.store.sql_context import SqlContext
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.findings import Finding
 

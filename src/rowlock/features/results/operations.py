@@ -10,7 +10,6 @@ from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
 from rowlock.admin.jobs import StoredJobs
-from rowlock.databases import in_current_schema
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
 from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import Found, find
@@ -19,7 +18,8 @@ from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.store.admin.explain import Explanation
 from rowlock.store.admin.records import MAX_ID
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import in_current_schema
 from rowlock.worker.application import AppView
 
 GRACE_S = 30.0

@@ -13,10 +13,10 @@ from sqlalchemy.engine import Connection
 from rowlock.model.batched import batched
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import uncached
 
 ROW_FORMAT = RowFormat(

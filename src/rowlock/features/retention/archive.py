@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.features.retention.sql import delete_held, hold, key_of, rows_of
 from rowlock.features.retention.sweep_lease import LEASE, SweepLease, renew
 from rowlock.features.retention.tables import ArchiveTarget, SweptTable
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_columns import Key
 
 

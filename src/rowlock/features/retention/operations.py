@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from rowlock.databases import pick_all
 from rowlock.features.retention.plan import plan
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.features.retention.sweep_lease import EVERY
 from rowlock.features.retention.tables import SweptTable
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import pick_all
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
 

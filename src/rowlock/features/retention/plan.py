@@ -14,8 +14,8 @@ from rowlock.features.retention.sql import count_due, next_due
 from rowlock.features.retention.sweep_lease import peek
 from rowlock.features.retention.tables import SweptTable
 from rowlock.model.error_text import error_class
-from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage
+from rowlock.store.sql_context import SqlContext
 
 
 def plan(

@@ -24,8 +24,8 @@ from rowlock.features.retention.tables import (
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_text, shown
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.feature import StoreFeature
+from rowlock.store.sql_context import SqlContext
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import ConsumedTable
 

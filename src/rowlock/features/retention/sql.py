@@ -17,9 +17,9 @@ from sqlalchemy.engine import Connection
 from rowlock.features.retention.sweep_lease import SweepLease, renew
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store import failed_attempts, schema
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_columns import Key
+from rowlock.store.sql_context import SqlContext, database_now
 
 BATCH = 500
 """The number of rows in one batch."""

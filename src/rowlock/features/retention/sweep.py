@@ -19,7 +19,8 @@ from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.lines import Line
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker import fault_points
@@ -236,10 +237,10 @@ class Sweep:
         subject, args = scan.subject, (scan.subject, scan.branch, keys, self._turn)
         fault_points.hit("sweeper")
         if subject.archive is None:
-            return await bounded(self._db, self._db.arun(remove, *args), TIMEOUT_S)
+            return await bounded(self._db, self._db.arun(remove, *args), TIMEOUT_S, Line.UPKEEP)
         target = self._databases[subject.archive.database]
         if target is self._db:
-            moved: Moved = await bounded(self._db, self._db.arun(move, *args, None), TIMEOUT_S)
+            moved: Moved = await bounded(self._db, self._db.arun(move, *args, None), TIMEOUT_S, Line.UPKEEP)
         else:
             server = self._db if self._db.dialect.has_server else target
             moved = await bounded(server, self._blocking(lambda: self._db.run(move, *args, target)), TIMEOUT_S)
@@ -255,7 +256,7 @@ class Sweep:
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")
-        return await bounded(self._db, self._db.aread(function, *args), TIMEOUT_S)
+        return await bounded(self._db, self._db.aread(function, *args), TIMEOUT_S, Line.UPKEEP)
 
     def _has_time(self) -> bool:
         return monotonic() < self._until

@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 
 from rowlock.errors import LeaseLost
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.sql_context import SqlContext, database_now
 
 EVERY = timedelta(hours=1)
 """The time between two sweeps."""

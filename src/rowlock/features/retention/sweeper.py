@@ -16,7 +16,8 @@ from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
 from rowlock.features.retention.sweep_lease import EVERY, SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.model.validation import counted
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.lines import Line, in_line
 from rowlock.worker import fault_points
 from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
@@ -113,7 +114,7 @@ class Sweeper(Service):
         until = monotonic() + RECLAIM_S
         total, more = 0, True
         while more and monotonic() < until:
-            given, more = await self.db.arun(reclaim)
+            given, more = await in_line(Line.UPKEEP, self.db.arun(reclaim))
             total += given
         return total
 

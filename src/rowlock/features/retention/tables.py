@@ -15,8 +15,8 @@ from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle
 from rowlock.model import columns as declared
 from rowlock.model.validation import shown
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import Key
+from rowlock.store.sql_context import SqlContext
 
 Guard = Callable[[Sequence[Any]], object]
 """A function that gets due rows, and returns those that may be deleted."""

@@ -10,8 +10,8 @@ from sqlalchemy.engine import Connection
 from rowlock.features.retention.registry import TELEMETRY_CLASSES, own_tables
 from rowlock.model.validation import counted
 from rowlock.store import schema
-from rowlock.store.database import Database
-from rowlock.store.telemetry import TELEMETRY, holder
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.telemetry import TELEMETRY, holder
 
 
 def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[str]:

@@ -17,8 +17,8 @@ from rowlock.features.schedules.resolver import is_changed, is_name_taken, rows_
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.store.admin import audit
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
+from rowlock.store.sql_context import database_now
 
 MAX_BACKLOG = 10_080
 """Max overdue runs that are kept when a schedule's times change: one week at one run per minute."""

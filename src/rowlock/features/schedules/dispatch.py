@@ -28,9 +28,9 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs.insert import Insertion
+from rowlock.store.sql_context import database_now
 from rowlock.worker import fault_points
 
 log = logging.getLogger("rowlock")

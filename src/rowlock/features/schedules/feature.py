@@ -16,7 +16,7 @@ from rowlock.features.schedules.resolver import NAME_TAKEN, NAME_TAKEN_ADVICE, i
 from rowlock.features.schedules.sql import ROW_FORMAT, ScheduleRow
 from rowlock.model.problems import Problem
 from rowlock.store import schema
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
 

@@ -14,8 +14,8 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.schedules.declarations import Definition
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import digest
+from rowlock.store.sql_context import SqlContext, database_now
 
 INTERVAL = timedelta(seconds=10)
 TIMEOUT = 3 * INTERVAL

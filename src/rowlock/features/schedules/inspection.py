@@ -34,8 +34,8 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import counted, did_you_mean
 from rowlock.store import payload_schemas
 from rowlock.store.admin.records import listed, phase_of
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
+from rowlock.store.sql_context import database_now
 from rowlock.worker.application import AppView
 
 LATE = timedelta(minutes=1)

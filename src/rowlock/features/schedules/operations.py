@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, Unpack
+from collections.abc import Sequence
+from typing import Unpack
 
 from msgspec.structs import replace
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import ActionOptions, checked_by
-from rowlock.connections import Async, Sync, arun, run
-from rowlock.databases import in_current_schema, of_call, pick, pick_all
 from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.schedules import changes, inspection, sql
 from rowlock.features.schedules.calls import checked_call
@@ -20,28 +18,27 @@ from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
 from rowlock.features.schedules.schedule import ScheduleOptions, When, schedule_of
 from rowlock.model.calls import shared_connection
 from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.job import Call, ConfiguredJob
 from rowlock.model.validation import KEY_BYTES, check_int, check_text, did_you_mean, shown
-from rowlock.store import operation as operate
 from rowlock.store.admin import audit
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.caller import Async, Sync, Write
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import GET_CALLER, Operation, atomically
+from rowlock.store.connections.registry import in_current_schema, of_call, pick, pick_all
 from rowlock.store.jobs.insert import Insertion
-from rowlock.store.operation import On, Operation, Step
 from rowlock.store.payload_schemas import save_for_enqueue, with_schemas
+from rowlock.store.sql_context import database_now
 from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.events import Events
 
-T = TypeVar("T")
-ChooseConnection = Callable[[Job[Any, Any], object, bool], Any]
+PUT = "schedules.put"
 
 
 class Schedules:
     """The schedules of an application: those declared in code, and those created with `put`."""
 
-    def __init__(self, app: AppView, choose: ChooseConnection = lambda _job, given, _detached: given) -> None:
+    def __init__(self, app: AppView) -> None:
         self._app = app
-        self._choose = choose
 
     def put(
         self,
@@ -51,6 +48,7 @@ class Schedules:
         *,
         aliases: Sequence[str] = (),
         connection: Sync | None = None,
+        detached: bool = False,
         **options: Unpack[ScheduleOptions],
     ) -> bool:
         """Create or replace a schedule at run time: `put("digest:42", digest.prepare(42), "0 8 * * *")`.
@@ -64,6 +62,7 @@ class Schedules:
             when: A cron expression, a `Cron`, an `Every`, a timedelta, or a list of these.
             aliases: Earlier names. A run-time schedule that has one of them is renamed and replaced.
             connection: As for `job.using`. The schedule is written in its transaction.
+            detached: As for `job.using`.
             **options: `start_at`, `end_at`, `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
 
         Returns:
@@ -75,10 +74,9 @@ class Schedules:
             InvalidState: A schedule with this name or one of the aliases is declared in code.
             RowlockError: The errors of `job.enqueue`.
         """
-        db, definition, joined = self._definition(name, aliases, call, when, connection, options)
-        if joined is None and definition.call().options.get("detached"):
-            return operate.run(db, _put(db, definition))
-        return run(db, _put(db, definition), joined, who="schedules.put")
+        db, definition = self._definition(name, aliases, call, when, options)
+        given, detached = shared_connection([definition.call()], self._app.declared_jobs, connection, detached, who=PUT)
+        return Write(self._app._binding, db, _put(db, definition), detached).run(given, PUT)
 
     async def aput(
         self,
@@ -88,13 +86,13 @@ class Schedules:
         *,
         aliases: Sequence[str] = (),
         connection: Async | None = None,
+        detached: bool = False,
         **options: Unpack[ScheduleOptions],
     ) -> bool:
         """`put` for async code, with the same arguments, result and errors."""
-        db, definition, joined = self._definition(name, aliases, call, when, connection, options)
-        if joined is None and definition.call().options.get("detached"):
-            return await operate.arun(db, _put(db, definition))
-        return await arun(db, _put(db, definition), joined, who="schedules.aput")
+        db, definition = self._definition(name, aliases, call, when, options)
+        given, detached = shared_connection([definition.call()], self._app.declared_jobs, connection, detached, who=PUT)
+        return await Write(self._app._binding, db, _put(db, definition), detached).arun(given, PUT)
 
     def delete(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Delete a schedule that `put` created. After the commit, it enqueues no job. Jobs already enqueued still run.
@@ -102,7 +100,7 @@ class Schedules:
         Args:
             name: The schedule's name.
             connection: As for `job.using`. The schedule is deleted in its transaction.
-            **options: `by` and `database`, see `ActionOptions`. `database` is required if jobs are in several.
+            **options: `by`, `database` and `detached`, see `ActionOptions`. Pass `database` if jobs are in several.
 
         Returns:
             False if there was no such schedule.
@@ -110,11 +108,11 @@ class Schedules:
         Raises:
             InvalidState: The schedule is declared in code.
         """
-        return run(*self._delete(name, connection, **options), who="schedules.delete")
+        return self._delete(name, **options).run(connection, "schedules.delete")
 
     async def adelete(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`delete` for async code, with the same arguments, result and errors."""
-        return await arun(*self._delete(name, connection, **options), who="schedules.adelete")
+        return await self._delete(name, **options).arun(connection, "schedules.adelete")
 
     def get(self, name: str, *, database: str | None = None) -> ScheduleInfo:
         """Return one schedule.
@@ -166,7 +164,9 @@ class Schedules:
         page, databases = _checked_page(search, after, limit), pick_all(self._app.databases, database)
         return [info for db in databases for info in await db.aread(inspection.list_, self._app, *page)]
 
-    def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
+    def accept(
+        self, name: str, *, by: str | None = None, connection: Sync | None = None, detached: bool = False
+    ) -> bool:
         """Accept a declared schedule's changed times. They apply from now on, and missed runs are skipped.
 
         This also replaces a row that can't be read.
@@ -174,7 +174,8 @@ class Schedules:
         Args:
             name: The schedule's name.
             by: The person or program that does it, for the audit log, at most 255 bytes.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            detached: As for `job.using`.
 
         Returns:
             False if nothing had changed.
@@ -182,29 +183,31 @@ class Schedules:
         Raises:
             NotFound: The application has no such schedule, or no worker has seen it yet.
         """
-        return run(*self._accept(name, by), connection, who="schedules.accept")
+        return self._accept(name, by, detached).run(connection, "schedules.accept")
 
-    async def aaccept(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
+    async def aaccept(
+        self, name: str, *, by: str | None = None, connection: Async | None = None, detached: bool = False
+    ) -> bool:
         """`accept` for async code, with the same arguments, result and errors."""
-        return await arun(*self._accept(name, by), connection, who="schedules.aaccept")
+        return await self._accept(name, by, detached).arun(connection, "schedules.aaccept")
 
     def forget(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
         """Delete the stored state of a removed schedule. If it is declared again, it counts as a new schedule.
 
         Args:
             name: The schedule's name.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Raises:
             NotFound: No declared schedule is stored under this name.
             InvalidState: The application still has the schedule.
         """
-        run(*self._forget(name, **options), connection, who="schedules.forget")
+        self._forget(name, **options).run(connection, "schedules.forget")
 
     async def aforget(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> None:
         """`forget` for async code, with the same arguments, result and errors."""
-        await arun(*self._forget(name, **options), connection, who="schedules.aforget")
+        await self._forget(name, **options).arun(connection, "schedules.aforget")
 
     def run(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> int:
         """Enqueue one extra run of a scheduled job now. The schedule is unaffected.
@@ -213,8 +216,8 @@ class Schedules:
 
         Args:
             name: The schedule's name.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Returns:
             The id of the new job.
@@ -223,19 +226,19 @@ class Schedules:
             NotFound: The application has no such schedule.
             InvalidState: The schedule is broken, or has `overlap="skip"` and its last run is pending or running.
         """
-        return run(*self._run_now(name, **options), connection, who="schedules.run")
+        return self._run_now(name, **options).run(connection, "schedules.run")
 
     async def arun(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> int:
         """`run` for async code, with the same arguments, result and errors."""
-        return await arun(*self._run_now(name, **options), connection, who="schedules.arun")
+        return await self._run_now(name, **options).arun(connection, "schedules.arun")
 
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Stop a schedule for all workers, until it is resumed. Jobs already enqueued still run.
 
         Args:
             name: The schedule's name.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Returns:
             False if it was paused already.
@@ -243,19 +246,19 @@ class Schedules:
         Raises:
             NotFound: The application has no such schedule.
         """
-        return run(*self._set_paused(name, paused=True, **options), connection, who="schedules.pause")
+        return self._set_paused(name, paused=True, **options).run(connection, "schedules.pause")
 
     async def apause(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`pause` for async code, with the same arguments, result and errors."""
-        return await arun(*self._set_paused(name, paused=True, **options), connection, who="schedules.apause")
+        return await self._set_paused(name, paused=True, **options).arun(connection, "schedules.apause")
 
     def resume(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Resume a paused schedule. Runs that fell into the pause are skipped.
 
         Args:
             name: The schedule's name.
-            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
-            **options: `by` and `database`, see `ActionOptions`.
+            connection: As for `job.using`, with the same default. The change is written in its transaction.
+            **options: `by`, `database` and `detached`, see `ActionOptions`.
 
         Returns:
             False if it wasn't paused.
@@ -263,11 +266,11 @@ class Schedules:
         Raises:
             NotFound: The application has no such schedule.
         """
-        return run(*self._set_paused(name, paused=False, **options), connection, who="schedules.resume")
+        return self._set_paused(name, paused=False, **options).run(connection, "schedules.resume")
 
     async def aresume(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`resume` for async code, with the same arguments, result and errors."""
-        return await arun(*self._set_paused(name, paused=False, **options), connection, who="schedules.aresume")
+        return await self._set_paused(name, paused=False, **options).arun(connection, "schedules.aresume")
 
     # --- helpers ------------------------------------------------------------------------------------------
 
@@ -291,9 +294,9 @@ class Schedules:
         return pick(self._app.databases, database), None
 
     def _definition(
-        self, name: str, aliases: object, given: object, when: When, connection: object, options: ScheduleOptions
-    ) -> tuple[Database, Definition, Any]:
-        """Check the arguments of `put`. Return the database, the schedule, and the connection to join."""
+        self, name: str, aliases: object, given: object, when: When, options: ScheduleOptions
+    ) -> tuple[Database, Definition]:
+        """Check the arguments of `put`. Return the database and the schedule."""
         if self._declared(name):
             raise changes.declared_error(name)
         where, jobs = f"schedule {shown(name)}", self._app.declared_jobs
@@ -302,44 +305,40 @@ class Schedules:
             raise changes.declared_error(taken)
         call = checked_call(given, jobs, where=where)
         schedule = schedule_of(when, options, where=where).with_default_zone(declared.timezone())
-        joined = self._choose(call.job, *shared_connection([call], jobs, connection, False, who="schedules.put"))
         definition = Definition(names, call.job, schedule, lambda: call, where, declared=False)
-        return of_call(self._app.databases, call), definition, joined
+        return of_call(self._app.databases, call), definition
 
     def _delete(
-        self, name: str, connection: object, *, by: str | None = None, database: str | None = None
-    ) -> tuple[Database, Operation[bool], Any]:
+        self, name: str, *, by: str | None = None, database: str | None = None, detached: bool = False
+    ) -> Write[bool]:
         (db, own), by = self._locate(name, database), checked_by(by)
         if own is not None:
             raise changes.declared_error(name)
-        # Join the transaction that an enqueue in this database would join.
-        job = next((job for job in self._app.declared_jobs.values() if job.database == db.declared_name), None)
-        joined = connection if job is None else self._choose(job, connection, False)
-        return db, _atomically(db, lambda conn: changes.delete(conn, db, name, by)), joined
+        return Write(self._app._binding, db, atomically(db, lambda conn: changes.delete(conn, db, name, by)), detached)
 
-    def _accept(self, name: str, by: str | None) -> tuple[Database, Operation[bool]]:
+    def _accept(self, name: str, by: str | None, detached: bool) -> Write[bool]:
         own, by = self._declared(name), checked_by(by)
         if own is None:
             raise NotFound(
                 f"The application declares no schedule {shown(name)}. Run `rowlock schedules list` to see the names."
             )
         db = pick(self._app.databases, own.job.database)
-        return db, _atomically(db, lambda conn: changes.accept(conn, db, own, by))
+        return Write(self._app._binding, db, atomically(db, lambda conn: changes.accept(conn, db, own, by)), detached)
 
     def _forget(
-        self, name: str, *, by: str | None = None, database: str | None = None
-    ) -> tuple[Database, Operation[None]]:
+        self, name: str, *, by: str | None = None, database: str | None = None, detached: bool = False
+    ) -> Write[None]:
         (db, own), by = self._locate(name, database), checked_by(by)
         if own is not None:
             raise InvalidState(
                 f"Schedule {shown(name)} is still declared by {own.job!r}, so a worker would store it again. Remove "
                 "it from the code first. If you only changed its times, run `rowlock schedules accept`."
             )
-        return db, _atomically(db, lambda conn: changes.forget(conn, db, name, by))
+        return Write(self._app._binding, db, atomically(db, lambda conn: changes.forget(conn, db, name, by)), detached)
 
     def _set_paused(
-        self, name: str, *, paused: bool, by: str | None = None, database: str | None = None
-    ) -> tuple[Database, Operation[bool]]:
+        self, name: str, *, paused: bool, by: str | None = None, database: str | None = None, detached: bool = False
+    ) -> Write[bool]:
         (db, own), by = self._locate(name, database), checked_by(by)
 
         def change(conn: Connection) -> bool:
@@ -349,11 +348,11 @@ class Schedules:
                 audit.note(conn, db, action, detail={"schedule": name}, by=by)
             return changed
 
-        return db, _atomically(db, change)
+        return Write(self._app._binding, db, atomically(db, change), detached)
 
     def _run_now(
-        self, name: str, *, by: str | None = None, database: str | None = None
-    ) -> tuple[Database, Operation[int]]:
+        self, name: str, *, by: str | None = None, database: str | None = None, detached: bool = False
+    ) -> Write[int]:
         (db, own), by = self._locate(name, database), checked_by(by)
         events = Events(self._app._hooks)
 
@@ -385,12 +384,12 @@ class Schedules:
             return call, job
 
         def operation() -> Operation[int]:
-            call, job = yield from _atomically(db, enqueue)
+            call, job = yield from atomically(db, enqueue)
             events.enqueued(self._app._meter, call.job.name, db.name, [call.request], [job])
             db.wakeups.enqueued([call.request], [job])
             return job.id
 
-        return db, operation() if own else with_schemas(db, operation())
+        return Write(self._app._binding, db, operation() if own else with_schemas(db, operation()), detached)
 
     def _lock(self, conn: Connection, db: Database, name: str, own: Definition | None) -> Sequence[sql.ScheduleRow]:
         """Lock a schedule's rows. Store a declared one first, in case no worker has seen it."""
@@ -414,21 +413,5 @@ def _checked_page(
 
 def _put(db: Database, definition: Definition) -> Operation[bool]:
     parameters = definition.job._parameters
-    if parameters.fingerprint not in db.payload_schemas:
-        caller = yield Step(lambda conn: None if db.in_transaction(conn) else conn)
-        yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
-    return (yield from _atomically(db, lambda conn: changes.put(conn, db, definition)))
-
-
-def _atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
-    """Run `work` in the caller's transaction, or in a new transaction if the caller's connection uses autocommit."""
-
-    def joined(conn: Connection) -> list[T]:
-        return [work(conn)] if db.in_transaction(conn) or not db.dialect.enqueue.is_autocommit(conn) else []
-
-    def alone(conn: Connection) -> list[T]:
-        with db.transaction(conn):
-            return [work(conn)]
-
-    [result] = (yield Step(joined)) or (yield Step(alone, On.OWN))
-    return result
+    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, (yield GET_CALLER))
+    return (yield from atomically(db, lambda conn: changes.put(conn, db, definition)))

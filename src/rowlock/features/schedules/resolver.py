@@ -9,7 +9,7 @@ from rowlock.features.schedules.declarations import Definition, declared_schedul
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.job import Call
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.application import AppView
 
 ADVICE = (

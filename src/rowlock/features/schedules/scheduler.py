@@ -19,7 +19,7 @@ from rowlock.features.schedules.sql import Fault, Position
 from rowlock.model.batched import batched
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
 from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points

@@ -24,10 +24,10 @@ from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import announced_since
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import JobVersion, as_str, uncached
 from rowlock.store.utc_datetime import LATEST
 from rowlock.store.workers import HEARTBEAT_TIMEOUT

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from rowlock.connections import Binding
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.events import Events
 
@@ -17,12 +16,9 @@ class StepsApp(AppView, Protocol):
     """The members of `App` with which children are enqueued and signals are sent."""
 
     @property
-    def _binding(self) -> Binding: ...
-
-    @property
     def _events(self) -> Events: ...
 
-    def _target(self, calls: Sequence[Call], connection: object, detached: bool) -> tuple[Database, object]: ...
+    def _database_of(self, call: Call) -> Database: ...
 
     def _enqueued(
         self, db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], results: list[Enqueued]

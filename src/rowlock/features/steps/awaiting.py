@@ -16,6 +16,7 @@ class Awaits:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._unawaited: list[_Guarded] = []
+        self.unawaited_calls: set[_Guarded] = set()
 
     def guard(self, name: str, take: Callable[[], Awaitable[Any]], *, is_call: bool) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that takes a step."""
@@ -28,7 +29,9 @@ class Awaits:
             return await take()
 
         guarded = _Guarded(self, name, run())
-        if not is_call:
+        if is_call:
+            self.unawaited_calls.add(guarded)
+        else:
             self._unawaited.append(guarded)
         return guarded
 
@@ -37,9 +40,15 @@ class Awaits:
         if self._unawaited:
             self.refuse(self._unawaited[0])
 
+    def check_all(self) -> None:
+        """End the attempt if any step was never awaited."""
+        for step in (*self._unawaited, *self.unawaited_calls):
+            self.refuse(step)
+
     def forget(self, step: _Guarded) -> None:
         """Note that a step has been awaited or cancelled."""
         self._unawaited = [each for each in self._unawaited if each is not step]
+        self.unawaited_calls.discard(step)
 
     def refuse(self, step: _Guarded) -> NoReturn:
         """End the attempt, because this step wasn't awaited."""

@@ -11,16 +11,16 @@ from sqlalchemy.engine import Connection
 from rowlock.features.steps.waking import PAGE, SCAN, make_due, waiting_parents
 from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
-from rowlock.model.settlement import ErrorCategory, State
-from rowlock.model.steps import Compensation
+from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.audit import AuditContext
-from rowlock.store.admin.cancel import ACTIVE, cancel_or_request
+from rowlock.store.admin.cancel import CANCELS, cancel_or_request
 from rowlock.store.admin.records import Filter
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.endings import IS_CLOSED
+from rowlock.store.jobs import transitions
+from rowlock.store.jobs.sagas import IS_CLOSED
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str, uncached
 
 
@@ -64,7 +64,7 @@ SELECT j.id, j.state, j.headers, j.compensation, j.error_category,
        SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch
         WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL AND NOT EXISTS (
               SELECT 1 FROM rowlock_job p WHERE p.id = b.parent
-                 AND (p.state = 'cancelled' OR p.compensation <> '{Compensation.OUTSTANDING}')))
+                 AND (p.state = 'cancelled' OR p.compensation IN ('running', 'done', 'dropped'))))
  ORDER BY m.job_id LIMIT {PAGE}""")
 _WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch = :batch")
 
@@ -105,10 +105,7 @@ def _cancel_page(conn: Connection, db: Database, parent: Parent, after: int) -> 
 
 
 def _needs_cancel(child: Any) -> bool:
-    if child.state in ACTIVE:
-        return not child.requests and child.compensation != Compensation.RUNNING
-    # After a timeout, compensations are outstanding only if the handler has never ended. That is for a person.
-    return child.compensation == Compensation.OUTSTANDING and child.error_category != ErrorCategory.TIMED_OUT
+    return not (child.requests or transitions.is_abandoned(child)) and transitions.choose(child, *CANCELS) is not None
 
 
 # --- before a compensation ----------------------------------------------------------------------------------------
@@ -144,10 +141,8 @@ def stop_children(conn: Connection, db: Database, parent: Parent, after: int) ->
         if not ids:
             return StoppedPage(following, [], has_stopped=True, has_cancelled=False)
         ended = dialect.select_jobs("id", ids, State.DEAD, State.BLOCKED, State.CANCELLED)
-        if rows := fetch(conn, uncached(f"{ended} AND compensation IS NULL {dialect.skip_locked()}")):
-            close = (
-                f"compensation = '{Compensation.DONE}', state = CASE state WHEN 'dead' THEN state ELSE 'cancelled' END"
-            )
-            conn.execute(uncached(dialect.update_jobs(close, [row.id for row in rows])))
+        rows = fetch(conn, uncached(f"{ended} AND compensation IS NULL {dialect.skip_locked()}"))
+        for close in (transitions.CLOSE_CHILD, transitions.CLOSE_BLOCKED_CHILD):
+            close.apply(conn, db, [row.id for row in rows])
         closed = [row.id for row in fetch(conn, uncached(f"{ended} AND {IS_CLOSED}"))]
     return StoppedPage(following, failed_batches(conn, db, closed), len(closed) == len(ids), has_cancelled)

@@ -10,7 +10,6 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.databases import of_call
 from rowlock.errors import ArgumentError, StepError
 from rowlock.features.steps import sql
 from rowlock.features.steps.application import StepsApp
@@ -25,13 +24,13 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.bulk import BATCH
 from rowlock.store.admin.replay import Replay
-from rowlock.store.admin.requeue import ChosenJob
-from rowlock.store.database import Database
-from rowlock.store.db import now_in_sql
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import of_call
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested
-from rowlock.store.jobs.endings import IS_CLOSED
 from rowlock.store.jobs.enqueue import write_in_transaction
+from rowlock.store.jobs.sagas import IS_CLOSED
+from rowlock.store.sql_context import now_in_sql
 from rowlock.store.types import Claimed, as_str, uncached
 
 Calls = Sequence[tuple[Job[Any, Any], EnqueueRequest]]
@@ -148,7 +147,7 @@ def reopen(conn: Connection, batch: int) -> None:
 
 
 def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, states: Sequence[State]) -> None:
-    """Replay a batch's jobs in these states, except those that have compensated. Raises `StillCancelling`."""
+    """Replay a batch's jobs in these states, as far as an operator could. Raises `StillCancelling`."""
     member, dialect = schema.batch_job.c, db.dialect
     ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
@@ -156,10 +155,10 @@ def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, st
         asked = sorted(cancel_requested(conn, db, part))
         if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.RUNNING))):
             raise StillCancelling
-        failed = dialect.select_jobs(f"id, job, {dialect.quoted('key')}", part, *states)
+        failed = dialect.select_jobs(f"id, job, state, compensation, {dialect.quoted('key')}", part, *states)
         failed += f" AND NOT {IS_CLOSED}"
         wanted = {row.id for row in fetch(conn, uncached(failed))}
         rows = fetch(conn, uncached(f"{failed} {dialect.skip_locked()}"))
         if wanted - {row.id for row in rows}:  # locked, for example while its own children are cancelled
             raise StillCancelling
-        replay.apply(conn, [ChosenJob(row.id, replay.names(row), row.key) for row in rows], {}, dry_run=False)
+        replay.apply(conn, replay.chosen(conn, rows), {}, dry_run=False)

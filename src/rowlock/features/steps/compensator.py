@@ -1,4 +1,4 @@
-"""The background service that runs the compensations of jobs whose end is deferred."""
+"""The background service that runs the compensations of sagas."""
 
 from __future__ import annotations
 

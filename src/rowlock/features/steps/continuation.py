@@ -7,22 +7,23 @@ So a crash or a cancel leaves either the old run with all its steps, or the new 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError, StepError
-from rowlock.features.steps import sql
+from rowlock.features.steps import interruptions, sql
 from rowlock.features.steps.rows import PUBLISHED, StepStatus
 from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
 from rowlock.model.job import Job
-from rowlock.model.steps import RUN_HEADER, run_number
+from rowlock.model.steps import CONTINUED_HEADER, RUN_HEADER, run_number
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import transitions
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, uncached
 
 
@@ -43,7 +44,7 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
     if call.placeholder is not None:
         raise StepError(f"The job can't continue as new, because {job._parameters.late!r} is missing. Pass it, too.")
     request = call.request
-    number, headers = _following(record.headers)
+    number, headers = _following({**headers_of(record.headers), CONTINUED_HEADER: "1"})
     columns: dict[str, str | int | None] = {
         "payload": request.payload,
         "fingerprint": request.fingerprint,
@@ -58,16 +59,12 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
     return NextRun(number, columns)
 
 
-def _following(stored: object) -> tuple[int, str]:
+def _following(headers: Mapping[str, str]) -> tuple[int, str]:
     """Return the number and the headers of the run that follows the one with these headers."""
-    headers = headers_of(stored)
     number = run_number(headers) + 1
     return number, json.dumps({**headers, RUN_HEADER: str(number)}, ensure_ascii=False, separators=(",", ":"))
 
 
-_RESET = (
-    "attempt = 0, handed_back = 0, expires_at = NULL, error_category = NULL, error_class = NULL, error_summary = NULL"
-)
 _s = schema.step.c
 _DELETE_STEPS = text(
     f"DELETE FROM rowlock_step WHERE job_id = :id AND kind <> '{PUBLISHED}' AND status <> '{StepStatus.OUTSTANDING}'"
@@ -80,9 +77,9 @@ SELECT s.id FROM rowlock_signal s
 
 def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
     """Start a job's next run, in the transaction that has settled the last attempt of the previous one."""
-    changes = ", ".join([*(f"{name} = :{name}" for name in run.columns), _RESET])
-    conn.execute(uncached(db.dialect.update_jobs(changes, [id])), run.columns)
-    conn.execute(_DELETE_STEPS, {"id": id})
+    transitions.CONTINUE_AS_NEW.apply(conn, db, [id], **run.columns)
+    with interruptions.keeping(conn, db, id):
+        conn.execute(_DELETE_STEPS, {"id": id})
     _carry_compensations(conn, id)
     ended = (
         f"UPDATE rowlock_attempt SET run_ended_at = {db.dialect.now(db)} WHERE job_id = :id AND run_ended_at IS NULL"
@@ -95,10 +92,10 @@ def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
 
 def _carry_compensations(conn: Connection, id: int) -> None:
     """Give the outstanding compensations numbers up to 0, in their order."""
-    owed = (_s.job_id == id, _s.status == StepStatus.OUTSTANDING.value)
-    for older, row in enumerate(fetch(conn, select(_s.name, _s.number).where(*owed).order_by(_s.number.desc()))):
+    kept = (_s.job_id == id, _s.status == StepStatus.OUTSTANDING.value)
+    for older, row in enumerate(fetch(conn, select(_s.name, _s.number).where(*kept).order_by(_s.number.desc()))):
         if row.number != -older:
-            conn.execute(schema.step.update().where(*owed, _s.name == row.name).values(number=-older))
+            conn.execute(schema.step.update().where(*kept, _s.name == row.name).values(number=-older))
 
 
 def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
@@ -106,9 +103,6 @@ def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     these = f"id {db.dialect.in_ids(ids)}"
     has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these})"
     begun = f"SELECT id, headers FROM rowlock_job WHERE {these} AND (compensation IS NOT NULL OR {has_steps})"
-    if rows := fetch(conn, uncached(begun)):
-        now = db.dialect.to_db(database_now(conn, db))
-        for row in rows:
-            change = db.dialect.update_jobs("headers = :headers, compensation = NULL, run_at = :now", [row.id])
-            conn.execute(uncached(change), {"headers": _following(row.headers)[1], "now": now})
+    for row in fetch(conn, uncached(begun)):
+        transitions.START_OVER.apply(conn, db, [row.id], headers=_following(headers_of(row.headers))[1])
     sql.delete_of(conn, db, ids)

@@ -16,9 +16,9 @@ from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.model.steps import RUN_HEADER
 from rowlock.store import schema
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.database import Database
 from rowlock.store.feature import Attached
+from rowlock.store.sql_context import SqlContext
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.registry import KnownVersions

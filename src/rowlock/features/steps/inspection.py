@@ -12,20 +12,21 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import outstanding
-from rowlock.features.steps.rows import CALLS, OWED, PUBLISHED, START, StepKind, StepStatus
+from rowlock.features.steps.rows import CALLS, INTERRUPTED, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
 from rowlock.features.steps.sql import UNREAD
 from rowlock.features.steps.waking import signals, waiting_parents
 from rowlock.model.durations import about, in_utc
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Hold, State
 from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, no_record
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.endings import IS_DEFERRED, holds_up_parent
+from rowlock.store.jobs.sagas import holds_up_parent
+from rowlock.store.jobs.transitions import GIVEN_UP
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str
 
 MAX_SIGNALS = 100
@@ -40,10 +41,10 @@ class StepInfo:
 
     name: str
     kind: str
-    """One of step, transaction, sleep, signal, children, compensation, drop (of a compensation) and patch."""
+    """One of step, transaction, sleep, signal, children, compensation, drop, point (of no return) and patch."""
     status: str
-    """One of done, failed, timed_out (no signal came), cancelled, waiting, again (it has failed, and a replay starts it
-    again) and skipped (the job has succeeded without this wait). A compensation can also be outstanding or dropped.
+    """One of done, failed, timed_out (no signal came), cancelled, waiting and again (it has failed, and a replay starts
+    it again). A compensation can also be outstanding or dropped.
     """
     started_at: datetime
     saved_at: datetime
@@ -102,7 +103,8 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
     if not 0 <= id <= MAX_ID or (own := conn.execute(found).first()) is None:
         raise no_record(db, id)
     columns = [each for each in _s if values or each is not _s.value]
-    rows = fetch(conn, select(*columns).where(_s.job_id == id, _s.kind != START).order_by(_s.number, _s.name))
+    is_shown = _s.kind.not_in([START, INTERRUPTED])
+    rows = fetch(conn, select(*columns).where(_s.job_id == id, is_shown).order_by(_s.number, _s.name))
     children: dict[int, list[Any]] = {}
     if any(row.batch is not None for row in rows):
         for row in fetch(conn, _CHILDREN, {"id": id}):
@@ -134,10 +136,8 @@ def _info(row: Any, job: Any, children: list[Any], *, values: bool) -> StepInfo:
     has_value = values and has_result and row.status in {StepStatus.DONE, StepStatus.FAILED}
     status = row.status
     # A success or a forced cancel writes nothing to the steps.
-    if row.kind == StepKind.COMPENSATION and status in OWED and job.compensation in {None, Compensation.DROPPED}:
+    if row.kind == StepKind.COMPENSATION and status in OUTSTANDING and job.compensation in {None, Compensation.DROPPED}:
         status = StepStatus.DROPPED.value
-    elif status == StepStatus.WAITING and job.state == State.SUCCEEDED:
-        status = "skipped"
     elif status == StepStatus.FAILED and row.kind == StepKind.SIGNAL:
         status = "timed_out"
     return StepInfo(
@@ -167,9 +167,16 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     if state not in {State.PENDING, State.RUNNING} and (count := conn.scalar(unread, {"id": id})):
         clauses.append(f"it has {counted(count, 'unread signal')}")
         facts["unread_signals"] = count
-    if owed := outstanding.explain(conn, id, state):
-        clauses.append(owed[0])
-        facts |= owed[1]
+    if saga := outstanding.explain(conn, id, state):
+        clauses.append(saga[0])
+        facts |= saga[1]
+    failed = select(_s.name).where(_s.job_id == id, _s.status == StepStatus.FAILED.value).order_by(_s.number.desc())
+    if state is State.DEAD and facts.get("compensation") not in GIVEN_UP and (name := conn.scalar(failed.limit(1))):
+        clauses.append(
+            f"a replay doesn't retry step {name!r}, because a later step may have undone the work. If that failure "
+            "ends the job, catch it in the handler, or repeat every step with --restart (and --force for a saga)"
+        )
+        facts["failed_step"] = name
     return (", and ".join(clauses), facts) if clauses else None
 
 
@@ -178,7 +185,7 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
     waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch).where(
         _s.job_id == id, _s.status == StepStatus.WAITING.value, _s.until.is_(None) | (_s.until > now)
     )
-    if conn.scalar(text(f"SELECT {IS_DEFERRED} FROM rowlock_job WHERE id = :id"), {"id": id}):
+    if conn.scalar(select(schema.job.c.hold).where(schema.job.c.id == id)) == Hold.COMPENSATION:
         found = fetch(conn, waiting.where(_s.kind == StepKind.COMPENSATION.value))
         if not found:
             return "it waits until its children have stopped, and a worker starts its next compensation", {}
@@ -234,10 +241,10 @@ SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.i
  WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")} ORDER BY p.id"""
     # A parent can be stuck only if its batch has ended, or waits for another parent.
     suspects = f"""
-SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
+SELECT p.id, p.job, b.id AS batch, b.ended_at, b.waits_for
   FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) w
   JOIN rowlock_job p ON p.id = w.job_id LEFT JOIN rowlock_batch b ON b.id = w.batch
- WHERE p.state = 'pending' AND p.attempt = 0 AND NOT {IS_DEFERRED}
+ WHERE p.hold = '{Hold.CHILDREN}'
    AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
        SELECT 1 FROM rowlock_step c WHERE c.job_id = b.waits_for AND c.status = 'waiting' AND c.kind = 'children'))
  ORDER BY p.id"""
@@ -254,9 +261,7 @@ SELECT p.id, p.job, p.run_at, b.id AS batch, b.ended_at, b.waits_for
         advice = "A child has the same key as a job that waits for it, so neither can finish. Cancel one of these jobs."
         yield _problem(db, found, "in a cycle", advice, ("show", found[0].id))
     now, from_db = database_now(conn, db), db.dialect.from_db
-    # A job that is due sooner has been woken, and may have snoozed outside of its steps.
-    asleep = [row for row in parents if (from_db(row.run_at) or now) - now > timedelta(days=366)]
-    if found := [row for row in asleep if row.batch is None or now - (from_db(row.ended_at) or now) > GRACE]:
+    if found := [row for row in parents if row.batch is None or now - (from_db(row.ended_at) or now) > GRACE]:
         advice = "Check that a worker is running. If one is, wake the job with `jobs run-now`."
         yield _problem(db, found, "for children that have ended", advice, ("run-now", found[0].id))
 

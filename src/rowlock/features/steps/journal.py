@@ -16,16 +16,18 @@ from rowlock.features.steps.children import Member
 from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepFailure, StepKind, StepStatus, key_of
 from rowlock.model.error_text import error_class
 from rowlock.model.log_labels import job_label
-from rowlock.model.outcomes import Retry, Snooze
+from rowlock.model.outcomes import Dead, Retry, Snooze
 from rowlock.model.payload.codec import WireType
+from rowlock.model.steps import POINT
 from rowlock.model.validation import with_stop
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.monitoring.error_log import log
 
 MAX_STEPS = 10_000
 MAX_BYTES = 16 * 2**20
 """The maximum size of a job's saved values. Every attempt reads them all."""
+POINT_KEY = key_of(POINT, StepKind.POINT)
 _USE_PATCHED = "Deploy the old code, or keep it for such jobs with ctx.patched. Then replay the job."
 
 
@@ -66,8 +68,15 @@ class Journal:
         """The steps that the handler has come to."""
         self.in_order: set[Key] = set()
         """Those that it has come to in its own task or thread. Only their order is the same in each attempt."""
+        self.led_by: dict[Key, BaseException] = {}
+        """The ordinary errors that have led the handler to a step, as through `finally`."""
+        self.handled: set[str] = set()
+        """The steps whose `StepFailed` may have led the handler to another step."""
+        self.has_cancelled = False
+        """Whether the handler has cancelled a step."""
         self._steps: dict[Key, Checkpoint] | None = None
-        self._last_wait: Checkpoint | None = None
+        self._reached: list[Checkpoint] = []
+        """Where earlier attempts were: their last wait, and the newest step of the handler's own task."""
         self._newest: Checkpoint | None = None
         """The newest saved step, until this attempt does new work."""
         self._bytes = self._begun = 0
@@ -109,18 +118,49 @@ class Journal:
         return saved
 
     @property
+    def outstanding(self) -> list[Checkpoint]:
+        """The compensations that haven't been dropped."""
+        return [it for it in list((self._steps or {}).values()) if it.status is StepStatus.OUTSTANDING]
+
+    @property
+    def is_saga(self) -> bool:
+        """Whether the job has compensations, or its run has passed the point of no return."""
+        return bool(self.outstanding) or POINT_KEY in (self._steps or ())
+
+    @property
     def is_behind(self) -> bool:
         """Whether an earlier attempt has got further than this one is."""
-        return any(step is not None and step.key not in self.taken for step in (self._last_wait, self._newest))
+        return any(step is not None and step.key not in self.taken for step in (*self._reached, self._newest))
 
     def check_order(self, name: str, kind: StepKind) -> None:
-        """Raise `StepError` if the handler has come to an unsaved step before it is back at its last wait."""
-        key, wait = key_of(name, kind), self._last_wait
-        if wait is not None and wait.key not in self.taken and key in self.in_order and key not in (self._steps or ()):
-            raise StepError(
-                f"The job came to the new step {name!r} before its last wait, {wait.name!r}, so its code or its "
-                f"branches have changed. {_USE_PATCHED}"
+        """End the attempt if an error has led to this step, or if it is new and the handler isn't back where it was."""
+        key = key_of(name, kind)
+        if (error := self.led_by.get(key)) is not None:
+            log.warning(
+                "%s didn't run step %r, because it was handling %s. To recover from that error, catch it in a step's "
+                "function, or take the step after the `except` block.",
+                job_label(self.record.id, self.record.job, self.db.name),
+                name,
+                error_class(error),
             )
+            self.leave(error)
+        if kind is not StepKind.PATCH and key in self.in_order and key not in (self._steps or ()):
+            self._require(self._reached, f"came to the new step {name!r}")
+
+    def check_end(self, *, is_success: bool) -> None:
+        """Replace the handler's success or its continuation, if that would skip work."""
+        if self.rewind or (self._running.context.stopping and (self.is_behind or (is_success and self.is_saga))):
+            self.leaving = self.rewind or Snooze(timedelta(0))  # it may have ended only because it had to stop
+            return
+        # A success drops the compensations, so they count even if another task has added them.
+        added = [it for it in self.outstanding if it.number > 0 and not it.in_order]
+        self._require(self._reached + added, "returned" if is_success else "continued as new")
+
+    def _require(self, steps: list[Checkpoint], what: str) -> None:
+        if missed := next((step for step in steps if step.key not in self.taken), None):
+            why = f"The handler {what} before it was back at its saved step {missed.name!r}."
+            advice = "If it branches on data that can change, read that data in a step. Otherwise its code has changed."
+            self.leave(StepError(f"{why} {advice} {_USE_PATCHED}"))
 
     def load(self) -> Operation[dict[Key, Checkpoint]]:
         """Return the saved steps. They are read once, and again after `doubt`."""
@@ -136,27 +176,29 @@ class Journal:
             if self._steps is None or in_doubt:  # otherwise a parallel step has loaded them meanwhile
                 self._steps, self.open_batches, self._in_doubt = saved.steps, saved.open_batches, False
                 self._bytes = sum(len(step.value.encode()) for step in saved.steps.values())
+            if self.is_saga:
+                self.note_saga()
         return self._steps
 
     def _note_earlier(self, newest_first: list[Checkpoint]) -> None:
-        self._last_wait = next((step for step in newest_first if step.kind in WAITS), None)
-        self._newest = next((it for it in newest_first if it.kind is not StepKind.PATCH and it.number > 0), None)
+        steps = [step for step in newest_first if step.kind is not StepKind.PATCH and step.number > 0]
+        self._reached = [it for it in steps if it.kind in WAITS][:1] + [it for it in steps if it.in_order][:1]
+        self._newest = next(iter(steps), None)
         self._begun = max([0, *(step.number for step in newest_first)])
-        if any(step.status is StepStatus.OUTSTANDING for step in newest_first):
-            self.note_compensation()
 
-    def note_compensation(self) -> None:
-        """Tell the attempt that the job has a compensation, or is about to save one."""
-        self._running.report(Fact.MAY_NOT_END)
+    def note_saga(self) -> None:
+        """Tell the attempt that the job is a saga, or is about to become one."""
+        self._running.report(Fact.SAGA)
 
     def go_on(self, name: str, kind: StepKind, caught: list[Failure]) -> Operation[None]:
         """Check that the attempt may do a step's work, and save the failures that the handler has gone past."""
         context = self._running.context
         context.raise_if_lost()
-        if context.stopping or self.rewind:
+        may_stop = kind is not StepKind.COMPENSATION  # a cancel needs it, to undo the step before it
+        if (may_stop and context.stopping) or (self.rewind and key_of(name, kind) not in self.led_by):
             self.leave(self.rewind or Snooze(timedelta(0)))
+        self.check_order(name, kind)
         if kind is not StepKind.PATCH:
-            self.check_order(name, kind)
             self._newest = None
         for failure in caught:
             if failure in self.failures:
@@ -167,7 +209,7 @@ class Journal:
                     label = job_label(self.record.id, self.record.job, self.db.name)
                     log.warning("%s is continuing after a failed step: %s", label, failure.error)
         # Crash suspects run one at a time. Without leaving, long jobs would also resume one at a time.
-        if context.stopping or (self.has_checkpoint and self.record.suspect):
+        if may_stop and (context.stopping or (self.has_checkpoint and self.record.suspect)):
             self.leave(Snooze(timedelta(0)))
 
     def save(self, step: Checkpoint) -> Operation[None]:
@@ -198,13 +240,15 @@ class Journal:
     def new(self, name: str, kind: StepKind, status: StepStatus) -> Checkpoint:
         """Return a step that begins now."""
         self._begun += 1
-        return Checkpoint(name, kind, status, "null", self._begun, self.db.clock.host_now())
+        in_order = key_of(name, kind) in self.in_order
+        return Checkpoint(name, kind, status, "null", self._begun, self.db.clock.host_now(), in_order=in_order)
 
     def fail(
         self, step: Checkpoint, why: str, if_fatal: Checkpoint | None = None, cause: Exception | None = None
     ) -> StepFailed:
         """Note a final failure, and return the error for the handler."""
-        value = msgspec.json.encode(StepFailure(why, None if cause is None else error_class(cause))).decode()
+        failure = StepFailure(why, None if cause is None else error_class(cause), isinstance(cause, Dead))
+        value = msgspec.json.encode(failure).decode()
         return self.fail_as(step._replace(value=value), if_fatal, cause)
 
     def fail_as(
@@ -215,8 +259,18 @@ class Journal:
         self.failures.append(Failure(error := _error_of(failed), failed, if_fatal, cause))
         return error
 
+    def reopen(self, name: str) -> Operation[None]:
+        """Let a replay retry a step whose failure ends the job, although a sibling's step has saved it as caught."""
+        steps = self._steps or {}
+        if (failed := steps.get(key_of(name, StepKind.STEP))) is None or failed.status is not StepStatus.FAILED:
+            return
+        went_on = name in self.handled or any(it.in_order and it.number > failed.number for it in steps.values())
+        if not went_on:  # or those steps may have undone the work, as a refund does
+            yield own(lambda conn: sql.reopen(conn, self.db, self.record, failed))
+
     def cancel(self, name: str, kind: StepKind) -> None:
         """Note that the handler has cancelled a step."""
+        self.has_cancelled = True
         saved = (self._steps or {}).get(key_of(name, kind))
         if saved is None and kind in CALLS:
             self.failures.append(Failure(None, self.new(name, kind, StepStatus.CANCELLED)))
@@ -246,4 +300,6 @@ def result_of(step: Checkpoint, codec: WireType[Any]) -> Any:
 def _error_of(step: Checkpoint) -> StepFailed:
     kind = SignalTimeout if step.kind is StepKind.SIGNAL else StepFailed
     failure = msgspec.json.decode(step.value, type=StepFailure)
-    return kind(f"step {step.name!r} failed: {failure.message}", step.name, failure.error_class)
+    error = kind(f"step {step.name!r} failed: {failure.message}", step.name, failure.error_class)
+    error.is_decision |= failure.is_decision
+    return error

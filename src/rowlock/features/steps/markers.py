@@ -1,4 +1,4 @@
-"""The steps that only save something: a compensation, its drop, and the answer of `ctx.patched`."""
+"""The steps that only save something: a compensation, its drop, the point of no return, and a patch."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ import msgspec
 from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import children, sql
 from rowlock.features.steps.application import StepsApp
-from rowlock.features.steps.journal import Failure, Journal, own
+from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, own
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, StoredCall, key_of
 from rowlock.model.job import Call
-from rowlock.model.steps import AddCompensation, DropCompensation, Marker, Patched
+from rowlock.model.outcomes import Snooze
+from rowlock.model.steps import POINT, AddCompensation, DropCompensation, Marker, Patched, PointOfNoReturn
 from rowlock.model.validation import shown
-from rowlock.store.operation import Operation
+from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue
 
 
 class Marking:
-    """One call of `ctx.add_compensation`, `ctx.drop_compensation` or `ctx.patched`.
+    """One call of `ctx.add_compensation`, `ctx.drop_compensation`, `ctx.point_of_no_return` or `ctx.patched`.
 
     `caught` has the failures that the handler could have seen when it made the call.
     """
@@ -38,6 +39,8 @@ class Marking:
                 return self._add(call)
             case DropCompensation():
                 return self._drop()
+            case PointOfNoReturn():
+                return self._point()
             case Patched():
                 return self._patched()
 
@@ -46,6 +49,8 @@ class Marking:
         saved = yield from journal.find(name, kind, self._caught)
         if saved is not None and saved.number > 0:
             return
+        if journal.peek(POINT, StepKind.POINT) and (saved is None or POINT_KEY in journal.taken):
+            raise StepError(f"Compensation {name!r} comes after the point of no return, so it can't run. Remove it.")
         self._check(call)
         if saved is not None:  # an earlier run has added it
             if key_of(name, StepKind.DROP) not in journal.taken:
@@ -57,7 +62,7 @@ class Marking:
         value = StoredCall(job.name, job._names, job.max_attempts, job._timeout_ms, 0, request).encode()
         journal.check_size(name, value)
         yield from save_for_enqueue(journal.db, {job._parameters.fingerprint: job._parameters.schema}, None)
-        journal.note_compensation()
+        journal.note_saga()
         yield from self._save(journal.new(name, kind, StepStatus.OUTSTANDING)._replace(value=value))
 
     def _check(self, call: Call) -> None:
@@ -91,6 +96,18 @@ class Marking:
             raise StepError(f"The job has no compensation {name!r} to drop. Use the name under which it was added.")
         dropped = added._replace(status=StepStatus.DROPPED)
         yield from self._save(dropped, journal.new(name, StepKind.DROP, StepStatus.DONE))
+
+    def _point(self) -> Operation[None]:
+        journal = self._journal
+        if (yield from journal.find(POINT, StepKind.POINT, self._caught)) is not None:
+            return
+        steps = [each._replace(status=StepStatus.DROPPED) for each in journal.outstanding]
+        steps.append(journal.new(POINT, StepKind.POINT, StepStatus.DONE))
+        journal.note_saga()
+        if not (yield own(lambda conn: sql.pass_point(conn, journal.db, journal.record, steps))):
+            journal.leave(Snooze(0))  # the settlement applies the cancel
+        for step in steps:
+            journal.saved(step)
 
     def _save(self, *steps: Checkpoint) -> Operation[None]:
         journal = self._journal

@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock import connections
 from rowlock.admin.filters import checked_by, checked_id, checked_timeout
-from rowlock.databases import of_call, pick
 from rowlock.errors import ArgumentError, CorruptPayload, NotFound
 from rowlock.features.steps import sql
 from rowlock.features.steps.application import StepsApp
@@ -24,16 +22,16 @@ from rowlock.model.durations import MAX_DELAY, Duration, whole_ms
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
-from rowlock.model.steps import NAME_BYTES, AttemptSteps, Published, Signal, Until, declared_signals
+from rowlock.model.steps import NAME_BYTES, AttemptSteps, Compensation, Published, Signal, Until, declared_signals
 from rowlock.model.validation import check_int, check_text, did_you_mean, shown
-from rowlock.store import operation as operate
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.records import MAX_ID
-from rowlock.store.database import Database
-from rowlock.store.db import in_snapshot
-from rowlock.store.jobs.endings import stopped_with_key
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.connections.caller import Sync, Write
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import On, Operation, Step, atomically
+from rowlock.store.connections.registry import of_call, pick
+from rowlock.store.sql_context import in_snapshot
 from rowlock.store.types import as_str
 
 if TYPE_CHECKING:
@@ -77,6 +75,8 @@ class Steps:
         dedupe: str | None = None,
         by: str | None = None,
         database: str | None = None,
+        connection: Sync | None = None,
+        detached: bool = False,
     ) -> None:
         """Send a signal as an operator, with an entry in the audit log. Applications use `job.signal`.
 
@@ -87,10 +87,12 @@ class Steps:
             dedupe: As for `job.signal`.
             by: The person or program that sends it, for the audit log. At most 255 bytes.
             database: The name of a configured database. Optional if there is only one, or one named "default".
+            connection: As for `job.using`.
+            detached: As for `job.using`.
 
         Raises:
             ArgumentError: The program has no such signal, or the value doesn't fit it.
-            NotFound: There is no such job, or it has succeeded.
+            NotFound: There is no such job, or it has succeeded or begun to compensate.
         """
         db, id, by = pick(self._app.databases, database), checked_id(id), checked_by(by)
         value, dedupe = self._from_json(name, json), _checked_dedupe(dedupe)
@@ -98,18 +100,22 @@ class Steps:
         def send(conn: Connection) -> None:
             if not _can_receive(conn, id, None):
                 raise NotFound(
-                    f"Job {id} doesn't exist or has already succeeded, so it can't receive a signal. Check the id."
+                    f"Job {id} doesn't exist or has already succeeded or begun to compensate, so it takes no signal."
                 )
             sql.send(conn, db, id, name, value, dedupe)
             audit.note(conn, db, audit.Action.SIGNAL, detail={"id": id, "name": name}, by=by)
 
-        def operation() -> Operation[None]:
-            yield Step(send)
-
-        connections.run(db, operation(), None, who="steps.signal")
+        Write(self._app._binding, db, atomically(db, send), detached).run(connection, "steps.signal")
 
     def discard_signal(
-        self, id: int | str, signal_id: int, *, by: str | None = None, database: str | None = None
+        self,
+        id: int | str,
+        signal_id: int,
+        *,
+        by: str | None = None,
+        database: str | None = None,
+        connection: Sync | None = None,
+        detached: bool = False,
     ) -> None:
         """Delete one unread signal, with an entry in the audit log. The job's other signals stay.
 
@@ -118,6 +124,8 @@ class Steps:
             signal_id: The `id` of one of the `signals` of `get`.
             by: The person or program that discards it, for the audit log. At most 255 bytes.
             database: The name of a configured database. Optional if there is only one, or one named "default".
+            connection: As for `job.using`.
+            detached: As for `job.using`.
 
         Raises:
             NotFound: The job has no unread signal with this id.
@@ -126,18 +134,11 @@ class Steps:
         db, id, by = pick(self._app.databases, database), checked_id(id), checked_by(by)
         check_int(signal_id, what="signal_id", low=1, high=MAX_ID, error_class=ArgumentError)
 
-        def discard(conn: Connection, _: Database) -> None:
-            with db.transaction(conn):
-                name = sql.discard_signal(conn, db, id, signal_id)
-                audit.note(
-                    conn,
-                    db,
-                    audit.Action.DISCARD_SIGNAL,
-                    detail={"id": id, "name": name, "signal_id": signal_id},
-                    by=by,
-                )
+        def discard(conn: Connection) -> None:
+            detail = {"id": id, "name": sql.discard_signal(conn, db, id, signal_id), "signal_id": signal_id}
+            audit.note(conn, db, audit.Action.DISCARD_SIGNAL, detail=detail, by=by)
 
-        db.run(discard)
+        Write(self._app._binding, db, atomically(db, discard), detached).run(connection, "steps.discard_signal")
 
     def _from_json(self, name: str, json: str) -> str:
         signals = list(declared_signals)
@@ -152,18 +153,10 @@ class Steps:
     # --- for jobs and attempts --------------------------------------------------------------------------------
 
     def _send(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int:
-        db, joined, operation = self._sending(job, options, key, *signal)
-        if options.get("detached"):
-            return operate.run(db, operation)
-        with connections.borrowing(joined) as given:
-            return connections.run(db, operation, given, who=f"job {job.name!r}")
+        return self._sending(job, options, key, *signal).run(options.get("connection"), f"job {job.name!r}")
 
     async def _asend(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int:
-        db, joined, operation = self._sending(job, options, key, *signal)
-        if options.get("detached"):
-            return await operate.arun(db, operation)
-        with connections.borrowing(joined) as given:
-            return await connections.arun(db, operation, given, who=f"job {job.name!r}")
+        return await self._sending(job, options, key, *signal).arun(options.get("connection"), f"job {job.name!r}")
 
     def _sending(
         self,
@@ -174,18 +167,18 @@ class Steps:
         value: object,
         id: int | None,
         dedupe: str | None,
-    ) -> tuple[Database, Any, Operation[int]]:
-        """Check a signal. Return its database, the connection that an enqueue would join, and the operation."""
+    ) -> Write[int]:
+        """Check a signal, and return the write that sends it."""
         encoded, dedupe = encode_signal(signal, value, self._app.settings.job.payload_max), _checked_dedupe(dedupe)
         receiver = _key_or_id(job, key, id, "signal")
-        db, joined = self._app._target([Call(job, _NO_REQUEST, options)], None, False)
+        db = self._app._database_of(Call(job, _NO_REQUEST, options))
 
         def operation() -> Operation[int]:
             found = yield from _find(db, job, receiver)
             yield Step(lambda conn: sql.send(conn, db, found, signal.name, encoded, dedupe))
             return found
 
-        return db, joined, operation()
+        return Write(self._app._binding, db, operation(), "detached" in options)
 
     def _read(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
         db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
@@ -258,7 +251,7 @@ class _Reader:
 
 
 def _newest(conn: Connection, db: Database, job: Job[Any, Any], key: str) -> int:
-    """Return the id of the pending or running job with this key, or else of the newest one, or else 0."""
+    """Return the id of the job that holds this key, or else of the newest one, or else 0."""
     if active := db.dialect.enqueue.find_active(conn, job._names, [key]):
         return max(each.id for each in active)
     succeeded = db.dialect.enqueue.find_recent(conn, db, job._names, [key], whole_ms(5 * MAX_DELAY))
@@ -284,8 +277,11 @@ def _checked_dedupe(dedupe: str | None) -> str | None:
 
 
 def _can_receive(conn: Connection, id: int, job: Job[Any, Any] | None) -> bool:
-    row = conn.execute(select(_c.job, _c.state).where(_c.id == id)).first() if 0 <= id <= MAX_ID else None
-    return row is not None and row.state != State.SUCCEEDED and (job is None or as_str(row.job) in job._names)
+    found = select(_c.job, _c.state, _c.compensation).where(_c.id == id)
+    row = conn.execute(found).first() if 0 <= id <= MAX_ID else None
+    if row is None or row.state == State.SUCCEEDED or row.compensation in {Compensation.RUNNING, Compensation.DONE}:
+        return False
+    return job is None or as_str(row.job) in job._names
 
 
 def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[int]:
@@ -294,25 +290,26 @@ def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[in
     def find(conn: Connection) -> list[int]:
         if isinstance(receiver, int):
             return [receiver] if _can_receive(conn, receiver, job) else []
-        return [each.id for each in db.dialect.enqueue.find_own(conn, job._names, [str(receiver)])]
+        holders = db.dialect.enqueue.find_own(conn, job._names, [str(receiver)])
+        return [each.id for each in holders if _can_receive(conn, each.id, job)]
 
     found: list[int] = yield Step(find)
     if db.dialect.has_server:  # only the caller sees its own enqueues, but its snapshot may be old
         committed: list[int] = yield Step(find, On.OUTSIDE_SNAPSHOT)
         if found and not committed:
-            succeeded = select(_c.id).where(_c.id.in_(found), _c.state == State.SUCCEEDED.value)
-            gone: list[int] = yield Step(lambda conn: list(conn.scalars(succeeded)), On.OUTSIDE_SNAPSHOT)
+            is_over = (_c.state == State.SUCCEEDED.value) | (_c.compensation == Compensation.RUNNING.value)
+            over = select(_c.id).where(_c.id.in_(found), is_over)
+            gone: list[int] = yield Step(lambda conn: list(conn.scalars(over)), On.OUTSIDE_SNAPSHOT)
             found = [id for id in found if id not in gone]
         found += committed
-    if not found and isinstance(receiver, str):  # a new job with the key would repeat the work of such a one
-        stopped: list[Any] = yield Step(lambda conn: stopped_with_key(conn, db, receiver))
-        found = [row.id for row in stopped if as_str(row.job) in job._names]
     if found:
         return max(found)
     if isinstance(receiver, int):
         raise NotFound(
-            f"Job {receiver} doesn't exist, has already succeeded, or isn't a call of {job.name!r}. Check the id."
+            f"Job {receiver} doesn't exist, has already succeeded or begun to compensate, or isn't a call of "
+            f"{job.name!r}. Check the id."
         )
     raise NotFound(
-        f"No job {job.name!r} with the key {shown(receiver)} is pending or running. Enqueue one with this key first."
+        f"No job {job.name!r} with the key {shown(receiver)} can take a signal. It has ended or begun to compensate, "
+        "or its enqueue isn't committed yet. Look it up with jobs.list(key=…)."
     )

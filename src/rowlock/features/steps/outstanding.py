@@ -11,42 +11,44 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps.rows import OWED, StepKind, StepStatus, StoredCall
+from rowlock.features.steps import interruptions
+from rowlock.features.steps.rows import OUTSTANDING, StepKind, StepStatus, StoredCall
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.audit import AuditContext
-from rowlock.store.admin.cancel import ACTIVE, cancel_or_request
+from rowlock.store.admin.cancel import cancel_or_request
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs import endings
+from rowlock.store.jobs import sagas
 from rowlock.store.jobs.known_jobs import possibly_unserved
-from rowlock.store.types import JobVersion, one_of, uncached
+from rowlock.store.jobs.transitions import ACTIVE
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import IS_SAGA, JobVersion, one_of, uncached
 
 _s, _member = schema.step.c, schema.batch_job.c
-_IS_OWED = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OWED))} AND j.{endings.MAY_NOT_END}"
+_IS_OUTSTANDING = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OUTSTANDING))} AND j.{IS_SAGA}"
 COMPENSATION_JOBS = f"""
 SELECT m.job_id FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id JOIN rowlock_batch_job m ON m.batch = s.batch
- WHERE {_IS_OWED} AND j.compensation = '{Compensation.RUNNING}'"""
+ WHERE {_IS_OUTSTANDING} AND j.compensation = '{Compensation.RUNNING}'"""
 """The query for the jobs that run an outstanding compensation."""
 
 
 def protected(conn: Connection, db: SqlContext) -> list[int]:
     """Return the jobs that some change skips, unless it is forced."""
-    owing = f"{endings.MAY_NOT_END} AND (state IN ('dead', 'blocked') OR {endings.IS_DEFERRED})"
-    return list(conn.scalars(text(f"SELECT id FROM rowlock_job WHERE {owing} UNION {COMPENSATION_JOBS}")))
+    skipped = f"{IS_SAGA} AND (state IN ('dead', 'blocked') OR compensation = '{Compensation.RUNNING}')"
+    return list(conn.scalars(text(f"SELECT id FROM rowlock_job WHERE {skipped} UNION {COMPENSATION_JOBS}")))
 
 
 def _run_by(conn: Connection, db: SqlContext, ids: Sequence[int]) -> Sequence[Any]:
     """Return the outstanding compensations that these jobs run."""
     statement = f"""
 SELECT m.job_id AS child, s.job_id, s.name, s.batch FROM rowlock_batch_job m JOIN rowlock_step s ON s.batch = m.batch
-  JOIN rowlock_job j ON j.id = s.job_id WHERE m.job_id {db.dialect.in_ids(ids)} AND {_IS_OWED}"""
+  JOIN rowlock_job j ON j.id = s.job_id WHERE m.job_id {db.dialect.in_ids(ids)} AND {_IS_OUTSTANDING}"""
     return fetch(conn, uncached(statement))
 
 
@@ -80,13 +82,22 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, obj
     if phase is None:
         return _explain_own_job(conn, id)
     if phase in {Compensation.DONE, Compensation.DROPPED}:
-        how = "it has been compensated" if phase == Compensation.DONE else "its compensations were dropped"
-        return f"{how}, so only a restart runs it again", {"compensation": phase}
-    owed = select(_s.name).where(_s.job_id == id, _s.kind == StepKind.COMPENSATION.value, _s.status.in_(sorted(OWED)))
-    names = list(conn.scalars(owed.order_by(_s.number.desc())))
+        is_done = phase == Compensation.DONE
+        how = "it has been compensated, so nothing is owed" if is_done else "its compensations were dropped"
+        return f"{how}, and a replay doesn't resume it", {"compensation": phase}
+    if phase == Compensation.PAST_POINT:
+        advice = "only force cancels it" if state in ACTIVE else "fix the cause and replay it"
+        return f"it has passed its point of no return, so {advice}", {"compensation": phase}
+    left = select(_s.name).where(
+        _s.job_id == id, _s.kind == StepKind.COMPENSATION.value, _s.status.in_(sorted(OUTSTANDING))
+    )
+    names = list(conn.scalars(left.order_by(_s.number.desc())))
+    facts: dict[str, object] = {"compensation": phase, "outstanding": names}
     clause = f"it has {counted(len(names), 'outstanding compensation')}"
     if state is State.PENDING and phase == Compensation.RUNNING:
         clause = f"it is compensating, with {counted(len(names), 'compensation')} left"
+    elif state in ACTIVE:
+        clause = f"a cancel would run {counted(len(names), 'compensation')}"
     elif state in {State.DEAD, State.BLOCKED} and phase == Compensation.OUTSTANDING:
         clause += ": a replay goes on with its handler, and a cancel compensates"
     elif state is State.DEAD:
@@ -98,7 +109,10 @@ SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.b
         clause += "".join(
             f" ({row.name!r} is job {row.id}, {row.state})" for row in fetch(conn, text(begun), {"id": id})
         )
-    return clause, {"compensation": phase, "outstanding": names}
+        if calls := interruptions.reported(conn, id):
+            clause += f", but {interruptions.advice(calls)}"
+            facts["interrupted"] = calls
+    return clause, facts
 
 
 def _explain_own_job(conn: Connection, id: int) -> tuple[str, dict[str, object]] | None:
@@ -112,13 +126,13 @@ def _explain_own_job(conn: Connection, id: int) -> tuple[str, dict[str, object]]
 
 
 def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
-    """Report the dead and blocked jobs that have outstanding compensations."""
-    count, oldest = endings.uncompensated(conn, db)
+    """Report the dead and blocked sagas."""
+    count, oldest = sagas.stopped(conn, db)
     if count:
         yield Problem(
             ProblemKind.OUTSTANDING_COMPENSATION,
-            f"{counted(count, 'dead or blocked job')} with outstanding compensations: job {oldest}",
-            "Their work is half done. Fix the cause and replay them, or cancel those that haven't begun to compensate.",
+            f"{counted(count, 'dead or blocked saga')} with work half done: job {oldest}",
+            "Fix the cause and replay them. `jobs explain` says whether a cancel would compensate a saga instead.",
             ("jobs", "explain", str(oldest), *db.database_option),
             count=count,
             job_id=oldest,
@@ -128,7 +142,9 @@ def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
 def unknown_calls(conn: Connection, db: Database, known: KnownVersions) -> list[str]:
     """Return a message for each job whose stored calls no program may be able to run."""
     counts: Counter[JobVersion] = Counter()
-    statement = text(f"SELECT s.value FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id WHERE {_IS_OWED}")
+    statement = text(
+        f"SELECT s.value FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id WHERE {_IS_OUTSTANDING}"
+    )
     for value in conn.scalars(statement):
         with suppress(msgspec.MsgspecError):  # `status` reports unreadable rows
             call = StoredCall.decode(value)

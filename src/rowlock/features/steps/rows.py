@@ -17,8 +17,8 @@ from rowlock.store.row_format import RowFormat
 
 CHILDREN_ENDED = ""
 """The name of the signal that the end of a batch sends to its parent. Users' signals can't have an empty name."""
-PUBLISHED, START = "published", "start"
-"""The kinds of row that are no checkpoints: a published value, and the note that a step's function has started."""
+PUBLISHED, START, INTERRUPTED = "published", "start", "interrupted"
+"""The kinds of row that are no checkpoints: a published value, and two notes about a step's function."""
 
 
 class StepKind(StrEnum):
@@ -31,6 +31,7 @@ class StepKind(StrEnum):
     CHILDREN = "children"
     COMPENSATION = "compensation"
     DROP = "drop"
+    POINT = "point"
     PATCH = "patch"
 
 
@@ -57,7 +58,7 @@ class StepStatus(StrEnum):
 CALLS = frozenset({StepKind.STEP, StepKind.TRANSACTION})
 """The kinds of steps that call a function."""
 WAITS = frozenset({StepKind.SLEEP, StepKind.SIGNAL, StepKind.CHILDREN})
-OWED = frozenset({StepStatus.OUTSTANDING, StepStatus.WAITING, StepStatus.AGAIN})
+OUTSTANDING = frozenset({StepStatus.OUTSTANDING, StepStatus.WAITING, StepStatus.AGAIN})
 """The statuses of a compensation that has yet to succeed."""
 Key = tuple[str, StepKind | None]
 
@@ -67,11 +68,13 @@ def key_of(name: str, kind: StepKind) -> Key:
     return name, None if kind in CALLS | WAITS else kind
 
 
-class StepFailure(msgspec.Struct):
+class StepFailure(msgspec.Struct, omit_defaults=True):
     """The value of a step that has failed, unless it has children."""
 
     message: str
     error_class: str | None
+    is_decision: bool = False
+    """Whether the function has raised `Dead`."""
 
 
 class Child(msgspec.Struct, array_like=True, gc=False):
@@ -143,6 +146,8 @@ class Checkpoint(NamedTuple):
     until: datetime | None = None
     """When a sleep ends, or a wait for a signal times out. A wait for children has it only after a replay."""
     batch: int | None = None
+    in_order: bool = False
+    """Whether the handler's own task or thread took the step. Every later attempt must then come to it."""
 
     @property
     def key(self) -> Key:
@@ -173,13 +178,12 @@ def _decode(row: Any) -> Checkpoint:
         msgspec.json.decode(row.value, type=StepFailure)
     elif status is StepStatus.WAITING and row.until is None:
         raise ValueError("a wait needs an end")
-    return Checkpoint(
-        row.name, kind, status, row.value, row.number, row.started_at, row.signal_name, row.until, row.batch
-    )
+    wait = row.signal_name, row.until, row.batch
+    return Checkpoint(row.name, kind, status, row.value, row.number, row.started_at, *wait, bool(row.in_order))
 
 
 _c = schema.step.c
-IS_CHECKPOINT = _c.kind.not_in([literal_column(f"'{kind}'") for kind in (PUBLISHED, START)])
+IS_CHECKPOINT = _c.kind.not_in([literal_column(f"'{kind}'") for kind in (PUBLISHED, START, INTERRUPTED)])
 ROW_FORMAT = RowFormat(_c.job_id, _decode, select(schema.step).where(IS_CHECKPOINT).order_by(_c.job_id.desc()))
 _signal = schema.signal.c
 SIGNAL_FORMAT = RowFormat(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
@@ -21,19 +22,21 @@ from rowlock.errors import (
     StepError,
     StepFailed,
 )
-from rowlock.features.steps import sql
+from rowlock.features.steps import interruptions, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.awaiting import Awaits
 from rowlock.features.steps.codecs import published_codec, result_codec
 from rowlock.features.steps.continuation import next_run
 from rowlock.features.steps.journal import Failure, Journal, Leave, own, result_of
 from rowlock.features.steps.markers import Marking
-from rowlock.features.steps.rows import WAITS, Checkpoint, Key, StepKind, StepStatus, key_of
+from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepKind, StepStatus, key_of
 from rowlock.features.steps.statements import Statements
 from rowlock.features.steps.waits import Waiting
 from rowlock.model.attachments import Attachment
+from rowlock.model.context import ProcessContext
 from rowlock.model.error_text import error_class, safe_summary
 from rowlock.model.job import Job
+from rowlock.model.log_labels import job_label
 from rowlock.model.outcomes import Ack, ContinueAsNew, Dead, Drop, Retry
 from rowlock.model.payload.codec import WireType
 from rowlock.model.settlement import is_outcome, is_retried
@@ -43,17 +46,21 @@ from rowlock.model.steps import (
     ChildrenWait,
     DropCompensation,
     Patched,
+    PointOfNoReturn,
     Published,
     Request,
     SignalWait,
     Sleep,
     Wait,
+    outer_error,
 )
+from rowlock.model.stop import StopLevel, StopReason
 from rowlock.model.validation import check_text, shown, with_stop
-from rowlock.store.interrupts import cancellable
-from rowlock.store.operation import Operation
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
+from rowlock.store.connections.driver.interrupts import cancellable
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.connections.operation import Operation
 from rowlock.worker.attempts.running_job import Fact, RunningJob
+from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
 
 E = TypeVar("E", bound=Exception)
@@ -65,9 +72,10 @@ _KINDS: dict[type[Request], StepKind] = {
     ChildrenWait: StepKind.CHILDREN,
     AddCompensation: StepKind.COMPENSATION,
     DropCompensation: StepKind.DROP,
+    PointOfNoReturn: StepKind.POINT,
     Patched: StepKind.PATCH,
 }
-_ALONE = WAITS | {StepKind.TRANSACTION}
+_ALONE = WAITS | {StepKind.TRANSACTION, StepKind.POINT}
 
 _inside: ContextVar[StepRunner | None] = ContextVar("rowlock_step", default=None)
 
@@ -108,10 +116,15 @@ class StepRunner:
         self._taken: list[_Taken] = []
         self._changed = asyncio.Event()
         self._loading: asyncio.Future[Any] | None = None
-        self._has_failed = False
-        """Whether a step has raised `StepFailed`. That leaves the other steps of a `gather` running."""
+        self._callers: dict[Key, asyncio.Task[Any] | None] = {}
+        self._failures = 0
+        """How many steps have raised `StepFailed`. That leaves the other steps of a `gather` running."""
+        self._siblings: dict[str, set[asyncio.Task[Any]]] = {}
+        """The tasks that ran beside each failed step. A step from anywhere else may be a reaction to the failure."""
         self._has_ended = False
         self._unfinished: dict[str, datetime] = {}
+        self._interrupted: set[str] = set()
+        running.report(Fact.STEPS)
 
     # --- the steps ------------------------------------------------------------------------------------------
 
@@ -129,7 +142,7 @@ class StepRunner:
 
     def astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Coroutine[Any, Any, Any]:
         """See `Context.astep`."""
-        return self._awaits.guard(name, partial(self._astep, name, function, args, kwargs), is_call=True)
+        return self._guard(name, StepKind.STEP, partial(self._astep, name, function, args, kwargs))
 
     async def _astep(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         async with self._ataking(name, StepKind.STEP) as caught:
@@ -137,10 +150,44 @@ class StepRunner:
             if (step := await self._abegin(name, StepKind.STEP, caught)) is None:
                 step = self._journal.new(name, StepKind.STEP, StepStatus.DONE)
                 with self._calling(step):
-                    value = _unless_outcome(await _awaited(function(*args, **kwargs)))
+                    value, cancellation = await self._acall(name, partial(function, *args, **kwargs))
+                    value = _unless_outcome(value)
                 step = self._with_result(step, codec, value)
                 await self._sql.arun(partial(self._journal.save, step))
+                if cancellation is not None:
+                    raise cancellation
             return result_of(step, codec)
+
+    async def _acall(self, name: str, function: Callable[[], Any]) -> tuple[Any, asyncio.CancelledError | None]:
+        """Await a step's function. Return its result, and the cancellation to raise once that is saved.
+
+        In a saga, it runs on when another step makes a `TaskGroup` cancel it. That spares a person the check.
+        """
+
+        async def call() -> Any:
+            taken = _Taken(_this_task(), _this_task().cancelling())
+            try:
+                return await _awaited(function())
+            finally:
+                if taken.is_cancelled:
+                    self._interrupted.add(name)
+
+        if not self._journal.is_saga:
+            return await call(), None
+        task, failures, held = asyncio.ensure_future(call()), self._failures, None
+        while not task.done():
+            try:
+                await asyncio.wait([task], timeout=THREAD_POLL_S if held else None)
+            except asyncio.CancelledError as error:
+                held = error
+                if self._failures == failures and self._journal.leaving is None:
+                    task.cancel()
+            # A `TaskGroup` cancels its tasks only once, so it doesn't pass on the job's timeout.
+            if self._running.backend.stop.level >= StopLevel.INTERRUPTED and not task.cancelling():
+                task.cancel()
+        if held and task.cancelled():
+            raise held
+        return task.result(), held
 
     def transaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """See `Context.transaction`."""
@@ -165,7 +212,7 @@ class StepRunner:
 
     def atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Coroutine[Any, Any, Any]:
         """See `Context.atransaction`."""
-        return self._awaits.guard(name, partial(self._atransaction, name, function, args, kwargs), is_call=True)
+        return self._guard(name, StepKind.TRANSACTION, partial(self._atransaction, name, function, args, kwargs))
 
     async def _atransaction(self, name: str, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         async with self._ataking(name, StepKind.TRANSACTION) as caught:
@@ -206,7 +253,7 @@ class StepRunner:
                 await self._until(partial(self._activate, name, kind))
                 return await self._sql.arun(self._operation(name, request, caught))
 
-        return self._awaits.guard(name, take, is_call=False)
+        return self._guard(name, _KINDS[type(request)], take)
 
     def _operation(self, name: str, request: Request, caught: list[Failure]) -> Callable[[], Operation[Any]]:
         if isinstance(request, Wait):
@@ -237,12 +284,12 @@ class StepRunner:
     def continue_as_new(self, args: Any, kwargs: Any) -> NoReturn:
         """See `Context.continue_as_new`."""
         with self._taking("ctx.continue_as_new", StepKind.STEP, is_async=True):  # it sends no statement
-            self._awaits.check()
-            if not self._running.context.stopping:
+            self._awaits.check_all()
+            if self._journal.is_behind and not self._running.context.stopping:
                 self._journal.check_order("ctx.continue_as_new", StepKind.STEP)
             run = next_run(self._job, self._running.record, args, kwargs)
             size = len(str(run.columns["payload"]))
-            self._running.context._attach(Attachment("steps", None))  # noqa: SLF001
+            self._running.backend.attach(Attachment("steps", None))
             self._journal.leave(self._journal.rewind or ContinueAsNew(Attachment("steps", run, size)))
 
     # --- around each step -----------------------------------------------------------------------------------
@@ -264,13 +311,18 @@ class StepRunner:
                 journal.taken.add(key := key_of(name, kind))
                 if self._running.origin is (_current_task() or threading.current_thread()):
                     journal.in_order.add(key)
+                self._note_error(key)
         except StepError as error:
             journal.leave(error)
         token = _inside.set(self)
         try:
             yield
         except StepFailed as error:
-            self._has_failed, error.__context__ = True, None  # later attempts don't have the function's exception
+            error.__context__ = None  # later attempts don't have the function's exception
+            self._failures += 1
+            with self._lock:
+                tasks = asyncio.all_tasks() if is_async else set[asyncio.Task[Any]]()
+                self._siblings[name] = tasks - {_current_task(), self._callers[key], self._running.origin}
             raise
         except asyncio.CancelledError:
             if self._running.context.stop_reason is None and journal.leaving is None:
@@ -300,6 +352,29 @@ class StepRunner:
             finally:
                 self._taken.remove(taken)
                 self._notify()
+
+    def _guard(self, name: str, kind: StepKind, take: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
+        self._note_error(key_of(name, kind))  # now, because `shield` or `gather` runs the step in another task
+        return self._awaits.guard(name, take, is_call=kind in CALLS)
+
+    def _note_error(self, key: Key) -> None:
+        if (handled := sys.exception()) is not None and self._is_ordinary(handled):
+            self._journal.led_by[key] = handled
+        self._journal.handled.update(_failed_steps(handled))
+        with self._lock:
+            if key not in self._callers:
+                caller = self._callers[key] = _current_task()
+                for name in [name for name, tasks in self._siblings.items() if caller not in tasks]:
+                    self._journal.handled.add(name)
+                    del self._siblings[name]
+
+    def _is_ordinary(self, error: BaseException) -> bool:
+        """Return whether the next attempt may get past this error. A step's failure or timeout is saved instead."""
+        if error is outer_error.get() or isinstance(error, asyncio.CancelledError | GeneratorExit | Ack | Drop | Dead):
+            return False
+        if self._journal.has_cancelled and _first_in(error, TimeoutError):
+            return False
+        return not (_first_in(error, StepFailed) or _first_in(error.__cause__, StepFailed))
 
     def _begin(self, name: str, kind: StepKind) -> Checkpoint | None:
         """Return the saved call with this name, or None when its function may run."""
@@ -331,12 +406,12 @@ class StepRunner:
             self._lock.wait_for(partial(self._activate, name, kind))
 
     def _activate(self, name: str, kind: StepKind) -> bool:
-        """Let a step begin, unless it has to wait for others. A wait or a transaction runs alone."""
+        """Let a step begin, unless it has to wait for others. A wait, a transaction and the point run alone."""
         if self._journal.leaving is not None:
             raise Leave
         with self._lock:
             kinds = {kind, *self._active.values()}
-            if self._active and kinds & WAITS and not self._has_failed:
+            if self._active and kinds & WAITS and not self._failures:
                 other, _ = next(iter(self._active))
                 raise StepError(
                     f"Step {name!r} runs at the same time as step {other!r}, but a wait must run alone. To wait in "
@@ -363,7 +438,7 @@ class StepRunner:
     def _check(self, name: str, kind: StepKind, *, is_async: bool) -> None:
         """Raise `StepError` if a step can't be taken here."""
         check_text(name, what="a step's name", high=NAME_BYTES, error_class=StepError)
-        if key_of(name, kind) in self._journal.taken and kind is not StepKind.PATCH:
+        if key_of(name, kind) in self._journal.taken and kind not in {StepKind.PATCH, StepKind.POINT}:
             why = "is used twice. Each step needs its own name, for example f'page:{number}' in a loop."
         elif self._job.transactional:
             why = "is in a job with transactional=True. Remove that option, and use ctx.transaction."
@@ -381,7 +456,7 @@ class StepRunner:
     def _calling(self, step: Checkpoint, transaction: HandlerTransaction | None = None) -> Generator[None]:
         """Run a step's function in the block. Its error ends the attempt, or is raised as `StepFailed` if final."""
         if transaction is not None:
-            self._running.join(transaction)
+            self._running.backend.transaction = transaction
         self._note_unfinished(step, is_unfinished=True)
         try:
             yield
@@ -390,7 +465,7 @@ class StepRunner:
             self._fail(step, error, is_outage=transaction is not None and transaction.aborted_by_outage(error))
         finally:
             if transaction is not None:
-                self._running.join(None)
+                self._running.backend.transaction = None
 
     def _note_unfinished(self, step: Checkpoint, *, is_unfinished: bool) -> None:
         """Tell operators which steps run or have failed. The note is buffered, so a short step sends no statement."""
@@ -398,7 +473,7 @@ class StepRunner:
             others = {name: at for name, at in self._unfinished.items() if name != step.name}
             self._unfinished = others | {step.name: step.started_at} if is_unfinished else others
             if not isinstance(self._journal.leaving, ContinueAsNew):  # the note would end up in the next run
-                self._running.context._attach(Attachment("steps", self._unfinished or None))  # noqa: SLF001
+                self._running.backend.attach(Attachment("steps", self._unfinished or None))
 
     def _fail(self, step: Checkpoint, error: Exception, *, is_outage: bool = False) -> NoReturn:
         error = _first_in(error, Dead) or error
@@ -419,12 +494,13 @@ class StepRunner:
     def _with_result(self, step: Checkpoint, codec: WireType[Any], value: object) -> Checkpoint:
         try:
             encoded = codec.encode(value, self._app.settings.job.payload_max)
-        except EncodeError as error:
+            self._journal.check_size(step.name, encoded)
+        except (EncodeError, StepError) as error:
+            effect = "was rolled back" if step.kind is StepKind.TRANSACTION else "has taken effect"
             raise StepError(
-                f"The result of step {step.name!r} can't be saved: {with_stop(error)} A result must fit the "
-                "function's return annotation, or be JSON or a standard value if there is none."
+                f"Step {step.name!r} {effect}, and a replay repeats it, because its result can't be saved: "
+                f"{with_stop(error)} Return an id, or a value that fits the function's return annotation."
             ) from None
-        self._journal.check_size(step.name, encoded)
         return step._replace(value=encoded)
 
     def _commit(self, transaction: HandlerTransaction, step: Checkpoint) -> None:
@@ -450,35 +526,59 @@ class StepRunner:
         with self._lock:  # or a step on another thread would run beside whatever follows the attempt
             self._lock.wait_for(lambda: not self._active or self._taken)
         _raise_interruption(error)
-        error = _first_in(error, StepFailed) or error
-        for step in self._last_rows(value, error):
-            self._sql.run(partial(self._journal.save, step))
+        self._sql.run(partial(self._finish, value, error))
         return self._result(value, error)
 
     async def aend(self, value: Any, error: BaseException | None) -> Any:
         """`end` for async code. It first lets parallel steps finish."""
+        if error is None and self._awaits.unawaited_calls:
+            await asyncio.sleep(0)  # a new task awaits its step only at its first turn
         self._has_ended = True  # first, or a parallel branch's next step would save the failure as caught
         self._notify()
         if isinstance(error, asyncio.CancelledError):  # or a step in its own task would run beside the next attempt
             for each in self._taken:
                 if not each.is_cancelled:
                     each.task.cancel()
+            is_one_call = not self._journal.taken and not self._running.record.has_steps
+            if is_one_call or isinstance(self._running.context, ProcessContext):  # its steps died with its process
+                self._interrupted.add(interruptions.HANDLER)
+        else:
+            _raise_interruption(error)
+        try:
             await self._until(lambda: not self._taken and not self._active)
+            if self._interrupted and self._running.context.stop_reason is not StopReason.LOST:
+                await self._sql.arun(self._save_interrupted)
+        except asyncio.CancelledError as cancellation:
+            return await self.aend(None, cancellation)
         _raise_interruption(error)
-        error = _first_in(error, StepFailed) or error
-        await self._until(lambda: not self._taken and not self._active)
-        for step in self._last_rows(value, error):
-            await self._sql.arun(partial(self._journal.save, step))
+        await self._sql.arun(partial(self._finish, value, error))
         return self._result(value, error)
+
+    def _save_interrupted(self) -> Operation[None]:
+        yield own(lambda conn: interruptions.save(conn, self._db, self._running.record, self._interrupted))
+
+    def _finish(self, value: Any, raised: BaseException | None) -> Operation[None]:
+        """Check that the handler may end this way, and save its last failures."""
+        journal, error = self._journal, _deciding(raised)
+        end = journal.leaving or error or value
+        with suppress(Leave):
+            if end is None or isinstance(end, Ack | Drop | ContinueAsNew):
+                yield from journal.load()  # the handler may have ended before its first step
+                journal.check_end(is_success=not isinstance(end, ContinueAsNew))
+                if journal.leaving is None:
+                    self._awaits.check_all()
+            elif journal.leaving is None and (error is None or isinstance(error, Dead)):
+                self._awaits.check()
+                journal.leaving = journal.rewind if error is None else None
+        for step in self._last_rows(value, error):
+            yield from journal.save(step)
+        if journal.leaving is None and isinstance(error, Exception) and self._is_final(error):
+            for name in _failed_steps(raised):
+                yield from journal.reopen(name)
 
     def _last_rows(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
         """Return the rows for the failures after which the handler has taken no other step."""
         journal = self._journal
-        if error is None and journal.leaving is None:
-            journal.leaving = journal.rewind
-        if (error is None or isinstance(error, Dead)) and journal.leaving is None:
-            with suppress(Leave):
-                self._awaits.check()
         end = journal.leaving or error or value
         failures = [each for each in journal.failures if each.error is not None]
         if end is None or isinstance(end, Ack | Drop):
@@ -489,13 +589,20 @@ class StepRunner:
         return [each.if_caught._replace(status=StepStatus.AGAIN) for each in failures if each.cause is not None]
 
     def _result(self, value: Any, error: BaseException | None) -> Any:
-        journal = self._journal
+        journal, error = self._journal, _deciding(error)
         if journal.leaving is not None:
             error = journal.leaving
             if is_outcome(error):
                 return error
         elif isinstance(error, StepFailed):
-            self._running.report(Fact.STEP_FAILED)
+            if error.is_decision:
+                self._running.report(Fact.DECIDED)
+            elif any(each.error is error and each.cause for each in journal.failures):
+                log.warning(
+                    "%s: step %r has failed for good. To go on after that, catch StepFailed instead of its own error.",
+                    job_label(journal.record.id, journal.record.job, self._db.name),
+                    error.step,
+                )
             # Operators need the function's own error.
             error = next((each.cause for each in journal.failures if each.error is error and each.cause), error)
         if error is not None:
@@ -550,6 +657,20 @@ def _first_in(error: BaseException | None, kind: type[E]) -> E | None:
         members = cast("BaseExceptionGroup[BaseException]", error).exceptions
         return next(filter(None, (_first_in(each, kind) for each in members)), None)
     return error if isinstance(error, kind) else None
+
+
+def _deciding(error: BaseException | None) -> BaseException | None:
+    """Return the member of a group that decides how the job ends, or else the error itself."""
+    return _first_in(error, Dead) or _first_in(error, StepFailed) or error
+
+
+def _failed_steps(error: BaseException | None) -> list[str]:
+    """Return the steps whose `StepFailed` is this error, its cause, or a member of it."""
+    if isinstance(error, BaseExceptionGroup):
+        members = cast("BaseExceptionGroup[BaseException]", error).exceptions
+        return [name for each in members for name in _failed_steps(each)]
+    failure = None if error is None else _first_in(error, StepFailed) or _first_in(error.__cause__, StepFailed)
+    return [] if failure is None else [failure.step]
 
 
 def _raise_interruption(error: BaseException | None) -> None:

@@ -21,6 +21,7 @@ from rowlock.features.steps.rows import (
     IS_CHECKPOINT,
     PUBLISHED,
     ROW_FORMAT,
+    WAITS,
     Checkpoint,
     Key,
     StepKind,
@@ -32,9 +33,10 @@ from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation, run_number
 from rowlock.model.validation import counted
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.endings import IS_CLOSED, IS_DEFERRED
+from rowlock.store.jobs import transitions
+from rowlock.store.jobs.cancel_requests import cancel_requested
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed, FencedUpdate, uncached
 
 log = logging.getLogger("rowlock")
@@ -91,6 +93,7 @@ def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) ->
         "status": step.status.value,
         "value": step.value,
         "number": step.number,
+        "in_order": int(step.in_order),
         "signal_name": step.signal_name,
         "batch": step.batch,
         "until": step.until and to_db(step.until),
@@ -103,13 +106,42 @@ def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) ->
 
 
 def save_with_compensations(conn: Connection, db: SqlContext, record: Claimed, steps: Sequence[Checkpoint]) -> None:
-    """Write checkpoints that add or drop a compensation, and whether the job may end now. Raises `LeaseLost`."""
+    """Write checkpoints that add or drop a compensation, and whether any is outstanding. Raises `LeaseLost`."""
     with db.transaction(conn):
         for step in steps:
             save(conn, db, record, step)
-        owed = select(_s.name).where(_s.job_id == record.id, _s.status == StepStatus.OUTSTANDING.value).limit(1)
-        value = "NULL" if conn.scalar(owed) is None else f"'{Compensation.OUTSTANDING}'"
-        conn.execute(uncached(f"{db.dialect.update_jobs(f'compensation = {value}', [record.id])} AND NOT {IS_CLOSED}"))
+        found = select(_s.name).where(_s.job_id == record.id, _s.status == StepStatus.OUTSTANDING.value).limit(1)
+        value = None if conn.scalar(found) is None else Compensation.OUTSTANDING.value
+        transitions.SAVE_COMPENSATIONS.apply(conn, db, [record.id], compensation=value)
+
+
+def pass_point(conn: Connection, db: SqlContext, record: Claimed, steps: Sequence[Checkpoint]) -> bool:
+    """Write the point of no return, or return False after a cancel. Raises `LeaseLost`, or `StepError` in a child."""
+    member = schema.batch_job.c
+    with db.transaction(conn):
+        hold(conn, db, record)
+        if cancel_requested(conn, db, [record.id]):
+            return False
+        if conn.scalar(select(_b.id).where(_b.id == member.batch, member.job_id == record.id, _b.parent.is_not(None))):
+            raise StepError(
+                "A child can't have a point of no return, because its parent could still compensate. Call "
+                "ctx.point_of_no_return() in the parent, before the child."
+            )
+        for step in steps:
+            save(conn, db, record, step)
+        transitions.PASS_POINT.apply(conn, db, [record.id])
+    return True
+
+
+def reopen(conn: Connection, db: SqlContext, record: Claimed, failed: Checkpoint) -> None:
+    """Let a replay try a failed step again, without first getting back to a sibling's wait. Raises `LeaseLost`."""
+    change, own = schema.step.update(), _s.job_id == record.id
+    later = own & (_s.number > failed.number)
+    with db.transaction(conn):
+        hold(conn, db, record)
+        conn.execute(change.where(own, _s.name == failed.name, _s.kind == failed.kind.value).values(status="again"))
+        conn.execute(schema.step.delete().where(later, _s.status == "cancelled"))  # by its `TaskGroup`
+        conn.execute(change.where(later, _s.kind.in_(sorted(WAITS))).values(number=0))  # or a wait would still count
 
 
 def publish(conn: Connection, db: SqlContext, record: Claimed, name: str, value: str) -> None:
@@ -149,6 +181,8 @@ class Received(NamedTuple):
     value: str
 
 
+NEW_SIGNAL = "rowlock signal"
+"""What the notification of a signal has in place of a queue's name."""
 # A repeated `dedupe` is skipped here. With a unique index, senders would wait for each other's transactions.
 UNREAD = f"""s.status <> 'taken' AND s.name <> '{CHILDREN_ENDED}' AND (s.dedupe IS NULL OR NOT EXISTS (
        SELECT 1 FROM rowlock_signal t
@@ -192,6 +226,7 @@ def send(conn: Connection, db: SqlContext, id: int, name: str, value: str, dedup
     )
     params: Mapping[str, Any] = {"id": id, "name": name, "dedupe": dedupe, "value": value} | db.now_params()
     db.dialect.insert_new(conn, statement, params)
+    db.dialect.enqueue.notify(conn, db, NEW_SIGNAL)
 
 
 # --- for operators and retention -----------------------------------------------------------------------------------
@@ -227,8 +262,7 @@ def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> Non
 
     No worker has passed on the cancel of such a job yet. The step stays waiting, so that a second cancel is found.
     """
-    if found := _end_waits(conn, db, ids, StepKind.CHILDREN):
-        _make_due(conn, db, found)
+    transitions.WAKE.apply(conn, db, _end_waits(conn, db, ids, StepKind.CHILDREN))
 
 
 def _end_waits(conn: Connection, db: SqlContext, ids: Sequence[int], kind: StepKind) -> Sequence[int]:
@@ -237,11 +271,6 @@ def _end_waits(conn: Connection, db: SqlContext, ids: Sequence[int], kind: StepK
     if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *waiting)).scalars().all():
         conn.execute(schema.step.update().where(_s.job_id.in_(found), *waiting).values(until=database_now(conn, db)))
     return found
-
-
-def _make_due(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
-    statement = f"{db.dialect.update_jobs('run_at = :now', sorted(set(ids)), State.PENDING)} AND NOT {IS_DEFERRED}"
-    conn.execute(uncached(statement), {"now": db.dialect.to_db(database_now(conn, db))})
 
 
 def delete_of(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:

@@ -11,9 +11,9 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, EnqueueBusy, StepFailed
 from rowlock.features.steps.journal import Journal
-from rowlock.store import operation as operate
-from rowlock.store import sockets
-from rowlock.store.operation import Operation
+from rowlock.store.connections import operation as operate
+from rowlock.store.connections.driver import sockets
+from rowlock.store.connections.operation import Operation
 from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.monitoring.outage import query_timeouts
 from rowlock.worker.timeouts import bounded
@@ -38,7 +38,9 @@ class Statements:
 
     async def arun(self, operation: Callable[[], Operation[T]]) -> T:
         """`run` for async code."""
-        return await self.finish(self.aretrying(lambda: operate.arun(self._db, operation(), what=WHAT)))
+        return await self.finish(
+            self.aretrying(lambda: operate.arun(self._db, operation(), what=WHAT, is_patient=False))
+        )
 
     async def finish(self, work: Awaitable[T]) -> T:
         """Await statements, and hold back the handler's cancellation until the journal knows their outcome."""

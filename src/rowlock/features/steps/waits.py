@@ -1,4 +1,4 @@
-"""The steps that wait. A job that waits is a snoozed job, and its `run_at` is the latest end of the wait."""
+"""The steps that wait. A job that waits is snoozed until the wait's deadline, or held for its children."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from rowlock.model.enqueue_options import instant
 from rowlock.model.job import Call
 from rowlock.model.outcomes import Waits
 from rowlock.model.return_type import returns_value
-from rowlock.model.settlement import State
+from rowlock.model.settlement import DECISIONS, State
 from rowlock.model.steps import ChildrenWait, SignalWait, Sleep, Wait, waits_for
 from rowlock.model.validation import check_span, with_stop
 from rowlock.store.admin.replay import Replay
-from rowlock.store.db import database_now
-from rowlock.store.operation import Operation
+from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue
+from rowlock.store.sql_context import database_now
 from rowlock.worker.registry import KnownVersions
 
 MAX_CHILDREN = 100_000
@@ -61,8 +61,8 @@ class Waiting:
         """Whether an attempt has failed since the wait began. Saving the wait again clears that failure."""
         return self._journal.record.attempt > 1
 
-    def _leave(self, step: Checkpoint, left: timedelta) -> NoReturn:
-        self._journal.leave(Waits(min(left, MAX_DELAY), waits_for(step.kind, step.name, step.signal_name)))
+    def _leave(self, step: Checkpoint, left: timedelta | None = None) -> NoReturn:
+        self._journal.leave(Waits(left and min(left, MAX_DELAY), waits_for(step.kind, step.name, step.signal_name)))
 
     def _span(self, value: object, what: str) -> timedelta:
         what = f"step {self._name!r}: {what}"
@@ -151,7 +151,7 @@ class Waiting:
         if step.status is StepStatus.WAITING and batch in journal.open_batches:
             if self._is_retry:
                 yield from journal.save(step)
-            self._leave(step, MAX_DELAY)
+            self._leave(step)
         if batch not in journal.members:
             journal.members = yield own(lambda conn: children.members(conn, journal.record.id))
         members = journal.members.get(batch, {})
@@ -168,6 +168,7 @@ class Waiting:
         first = next(each for each in results if isinstance(each, JobFailed))
         why = f"{len(value.failed):,} of {len(results):,} children didn't succeed: {first}"
         error = StepFailed(f"step {step.name!r} failed: {why}", step.name, first.error_class)
+        error.is_decision = any(each.category in DECISIONS for each in value.failed.values())
         if is_new:
             caught = step._replace(status=StepStatus.FAILED, value=value.encode())
             journal.failures.append(Failure(error, caught, step._replace(status=StepStatus.AGAIN)))
@@ -190,7 +191,7 @@ class Waiting:
         journal.saved(started.step)
         for job, results in started.results.items():
             self._app._enqueued(db, job, started.requests[job], results)
-        self._leave(step, MAX_DELAY)
+        self._leave(step)
 
     def _checked(self, given: Iterable[Any] | Call) -> list[Call]:
         if isinstance(given, Call):
@@ -229,7 +230,7 @@ class Waiting:
         except children.StillCancelling:
             self._leave(step, CANCEL_POLL)
         journal.saved(waiting)
-        self._leave(step, MAX_DELAY)
+        self._leave(step)
 
     def _results(self, value: Children, members: Mapping[int, children.Member]) -> list[Any]:
         declared = [self._app.declared_jobs.get(name) for name in value.jobs]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from rowlock.features.steps import cancelling, waking
+from collections.abc import Collection
+
+from rowlock.features.steps import cancelling, sql, waking
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import Probe
+from rowlock.store.wakeups import THROTTLED_S
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 
@@ -13,7 +16,7 @@ SCAN_EVERY_S = 5.0
 
 
 class Waker(Service):
-    """A service that polls for new signals every `job.poll_ms`."""
+    """A service that polls for new signals every `job.poll_ms`, and when PostgreSQL notifies it of one."""
 
     max_idle_pause_s = 10.0  # keep this short, because it delays signals
 
@@ -22,6 +25,13 @@ class Waker(Service):
         self._context = context
         self._scan_at = monotonic() + SCAN_EVERY_S
         self._after = self._after_signal = 0
+        self._throttled_until = float("-inf")
+
+    def notified(self, queues: Collection[str]) -> None:
+        """Poll now if a signal was sent, and once more for those that follow it without a notification."""
+        if sql.NEW_SIGNAL in queues:
+            self._throttled_until = monotonic() + THROTTLED_S
+            self.wake()
 
     def probe(self) -> Probe:
         """Return the queries for new signals, and for waiting parents and seen signals if their scan is due."""
@@ -36,12 +46,15 @@ class Waker(Service):
 
     async def work(self) -> float:
         """Handle one page of signals. Return the seconds until the next poll, 0 if more may remain."""
+        pause_s = self._context.app.settings.job.poll_ms / 1000
+        if monotonic() < self._throttled_until:
+            pause_s = min(pause_s, THROTTLED_S)
         has_more = await self._wake()
         if monotonic() >= self._scan_at:
             has_more |= await self._find_unread()
             # After a cancel, go on at once: the children can be parents, too.
             self._scan_at = monotonic() + (0.0 if await self._scan() else SCAN_EVERY_S)
-        return 0.0 if has_more else self._context.app.settings.job.poll_ms / 1000
+        return 0.0 if has_more else pause_s
 
     async def catch_up(self) -> None:
         """Handle all cancelled parents, and all new and unread signals."""

@@ -24,10 +24,10 @@ from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.endings import IS_DEFERRED
-from rowlock.store.types import UNPARK, as_str, one_of, uncached
+from rowlock.store.jobs import transitions
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import as_str, one_of, uncached
 
 PAGE = 200
 """The number of signals or children that one transaction handles."""
@@ -153,12 +153,8 @@ def _lock_idle(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[i
 
 
 def make_due(conn: Connection, db: SqlContext, jobs: Mapping[int, str]) -> set[str]:
-    """Make locked jobs due, and return their queues. Include cancelled jobs, because a replay keeps their time."""
-    if not jobs:
-        return set()
-    now = db.dialect.now(db)
-    change = db.dialect.update_jobs(f"run_at = {now}, {UNPARK}", sorted(jobs), State.PENDING, State.CANCELLED)
-    conn.execute(uncached(f"{change} AND run_at > {now} AND NOT {IS_DEFERRED}"), db.now_params())
+    """Make locked jobs due, and return their queues."""
+    transitions.WAKE.apply(conn, db, jobs)
     queues = set(jobs.values())
     for queue in sorted(queues):
         db.dialect.enqueue.notify(conn, db, queue)

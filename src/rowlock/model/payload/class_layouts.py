@@ -143,6 +143,8 @@ def _attrs(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
 def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     if not hasattr(cls, "__pydantic_root_model__"):
         raise place.error("this is a pydantic 1 model. Use pydantic 2.")
+    if cls is sys.modules["pydantic"].BaseModel:
+        raise place.error("BaseModel doesn't say which fields there are. Use a subclass, or a union of subclasses.")
     if cls.__pydantic_root_model__:
         raise place.error("a RootModel has no named fields. Use a BaseModel with a field instead.")
     if cls.model_config.get("extra") == "allow":

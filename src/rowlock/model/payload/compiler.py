@@ -54,8 +54,8 @@ _MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
 class Compiler:
     """Compiles the types of one declaration. `localns` is an extra namespace for resolving annotations.
 
-    `open_models` allows pydantic models with extra fields or a root. A job's arguments can't have them, because no
-    fingerprint could describe their fields.
+    `open_models` allows pydantic models with extra fields, a root, or a field for any model or enum. A job's arguments
+    can't have them, because no fingerprint could describe their fields.
     """
 
     def __init__(self, localns: Mapping[str, Any] | None, *, open_models: bool = False) -> None:

@@ -9,9 +9,10 @@ import enum
 import importlib
 import inspect
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from operator import attrgetter
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 
@@ -20,18 +21,33 @@ from rowlock.model.payload.shape import TypeMismatch
 
 
 def is_model(cls: Any) -> bool:
-    """Return whether this is a model class of pydantic 2."""
-    return isinstance(cls, type) and hasattr(cls, "__pydantic_root_model__")
+    """Return whether this is a subclass of pydantic 2's `BaseModel`."""
+    return isinstance(cls, type) and hasattr(cls, "__pydantic_generic_metadata__")
+
+
+def is_enum(cls: Any) -> bool:
+    """Return whether this is an enum class."""
+    return isinstance(cls, enum.EnumType)
 
 
 def is_open_model(cls: Any) -> bool:
-    """Return whether this is a model class with extra fields or a root."""
-    return is_model(cls) and (cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow")
+    """Return whether only a value of this model class tells its fields and their types."""
+    if not is_model(cls):
+        return hasattr(cls, "__pydantic_root_model__")  # `BaseModel` itself
+    fields = cls.model_fields.values()
+    if cls.model_config.get("arbitrary_types_allowed") and not any(field.is_required() for field in fields):
+        return True  # an SDK's request and reply can share a class, and the reply leaves such fields empty
+    has_open_field = any(_names_a_base(field.annotation) for field in fields)
+    return has_open_field or cls.__pydantic_root_model__ or cls.model_config.get("extra") == "allow"
+
+
+def _names_a_base(hint: Any) -> bool:
+    return hint is sys.modules["pydantic"].BaseModel or hint is enum.Enum or any(map(_names_a_base, get_args(hint)))
 
 
 def origin_of(cls: Any) -> Any:
-    """Return a model class without its type arguments."""
-    return cls.__pydantic_generic_metadata__["origin"] or cls
+    """Return a class without the type arguments of a generic model."""
+    return (is_model(cls) and cls.__pydantic_generic_metadata__["origin"]) or cls
 
 
 def described(cls: Any) -> str:
@@ -97,11 +113,11 @@ def from_fields(cls: Any, fields: Any) -> Any:
     return sys.modules["pydantic"].BaseModel.model_construct.__func__(cls, **fields)
 
 
-def class_at(path: str) -> Any:
-    """Return the model class at "module:name". A stored value must not load a package that the program doesn't use."""
+def class_at(path: str, is_wanted: Callable[[Any], bool] = is_model) -> Any:
+    """Return the class at "module:name". A stored value must not load a package that the program doesn't use."""
     module, _, name = path.partition(":")
     is_used = module in sys.modules or (module.partition(".")[0] in sys.modules and "__main__" not in module)
     with suppress(ImportError, AttributeError):
-        if is_used and is_model(found := attrgetter(name)(importlib.import_module(module))):
+        if is_used and is_wanted(found := attrgetter(name)(importlib.import_module(module))):
             return found
-    raise TypeMismatch(f"the model class {path} isn't imported, or isn't at the top level of its module")
+    raise TypeMismatch(f"the class {path} isn't imported, or isn't at the top level of its module")

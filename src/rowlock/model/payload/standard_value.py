@@ -4,7 +4,7 @@ A tagged value is an object with one key, as in `{"$UUID": "…"}`. A dict that 
 
 A pydantic model is stored as pydantic's JSON, if that gives the same model back. An SDK builds its replies without
 validation, so it may not. Then the model is stored as `{"$fields": …}`. If no annotation says the class of a
-model, that is stored too, as `{"$model": ["module:Class", …]}`.
+model, that is stored too, as `{"$model": ["module:Class", …]}`. So is the class of an enum in `$fields`.
 """
 
 # This module checks values of any type, so pyright's "Unknown" is expected here.
@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from rowlock.model.payload import pydantic_models as models
@@ -27,25 +28,28 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     **{f"${cls.__name__}": shape.decode for cls, shape in _TAGGED.items()},
     **{f"${cls.__name__}": cls for cls in (tuple, set, frozenset, dict)},
     "$naive_datetime": datetime.fromisoformat,
+    "$enum": lambda stored: _member(*stored),
 }
 _MODEL, _FIELDS = "$model", "$fields"
 _TAGS = {*_READERS, _MODEL, _FIELDS}
 
 
-def _tag(value: Any) -> Any:
-    cls = type(value)
+def _tag(value: Any, *, in_model: bool = False) -> Any:
+    cls, tag = type(value), partial(_tag, in_model=in_model)
     if isinstance(value, dict):
         if all(isinstance(key, str) and key not in _TAGS for key in value):
-            return {key: _tag(item) for key, item in value.items()}
-        return {"$dict": [[_tag(key), _tag(item)] for key, item in value.items()]}
+            return {key: tag(item) for key, item in value.items()}
+        return {"$dict": [[tag(key), tag(item)] for key, item in value.items()]}
     if isinstance(value, list):
-        return [_tag(item) for item in value]
+        return [tag(item) for item in value]
     if cls in (tuple, set, frozenset):
-        return {f"${cls.__name__}": [_tag(item) for item in value]}
+        return {f"${cls.__name__}": [tag(item) for item in value]}
     if models.is_model(cls):
         named = models.origin_of(cls)
         path = f"{named.__module__}:{named.__qualname__}"
         return {_MODEL: [path, _dump(models.class_at(path), value)]}
+    if in_model and models.is_enum(cls):
+        return {"$enum": [f"{cls.__module__}:{cls.__qualname__}", tag(value.value)]}
     if isinstance(value, datetime) and value.utcoffset() is None:
         return {"$naive_datetime": value.isoformat()}
     base = next((base for base in cls.__mro__ if base in _TAGGED), None)
@@ -70,12 +74,16 @@ def _untag(raw: Any) -> Any:
         raise TypeMismatch(f"isn't a valid {tag[1:]}") from None
 
 
+def _member(path: object, value: object) -> Any:
+    return models.class_at(str(path), models.is_enum)(value)
+
+
 def _dump(cls: Any, model: Any) -> Any:
     content = models.content_of(model)
     with suppress(TypeMismatch, ValueError, TypeError):  # pydantic can't write or read it
         if models.content_of(_load(cls, plain := models.to_json(model))) == content:
             return plain
-    stored = JSON.encode({_FIELDS: _tag(models.fields_of(model))})
+    stored = JSON.encode({_FIELDS: _tag(models.fields_of(model), in_model=True)})
     if models.content_of(_load(cls, stored)) != content:
         raise TypeMismatch(f"this {cls.__name__} changes in a JSON round trip. Pass plain values instead.")
     return stored
@@ -90,7 +98,7 @@ def _load(cls: Any, raw: Any) -> Any:
 
 
 def open_model_shape(cls: Any) -> Shape:
-    """Return the shape of a pydantic model with extra fields or a root."""
+    """Return the shape of a pydantic model for which `is_open_model` is true."""
     origin = models.origin_of(cls)
 
     def checked(value: Any) -> Any:

@@ -36,7 +36,7 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     url: Url | None = None
     """The database's URL. None if it is passed to `App` instead."""
     pool: Annotated[int, Meta(ge=1, le=1_000)] | None = None
-    """The maximum number of connections. None: Rowlock decides."""
+    """The maximum connections for calls and slots. None: 15, plus the slots'. A worker's own come on top."""
     schema: _SchemaName | None = None
     """The schema (on MySQL and MariaDB, the database) of Rowlock's tables. None uses the connection's default."""
     schemas: tuple[_SchemaName, ...] | None = None

@@ -21,9 +21,9 @@ from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.util import await_only
 
 from rowlock.store import schema
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import database_now
 
 T = TypeVar("T")
 

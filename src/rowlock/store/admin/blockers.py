@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import table_of
-from rowlock.store.db import SqlContext, savepoint
+from rowlock.store.sql_context import SqlContext, savepoint
 from rowlock.store.types import READY, uncached
 
 

@@ -25,12 +25,12 @@ from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
 from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, held_outside
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import On, Operation, Step, atomically
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs import endings
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
-from rowlock.store.operation import On, Operation, Step, atomically
+from rowlock.store.jobs.transitions import Transition, choose
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
 BATCH = 200
@@ -60,6 +60,8 @@ class BulkResult:
     """The jobs that are counted in `count`."""
     new_ids: tuple[int, ...] = field(default=(), compare=False, repr=False)
     """The jobs that `rerun` created, in the order of `ids`."""
+    refused: int = 0
+    """The number of sagas that `cancel` skipped: past their point of no return, or with an abandoned handler."""
 
 
 class Change(ABC):
@@ -68,8 +70,10 @@ class Change(ABC):
     action: ClassVar[Action]
     done: ClassVar[str]
     """The action's past participle for messages, for example "replayed"."""
+    transitions: tuple[Transition, ...]
+    """What the change can do to a job. The first one explains a refusal."""
     states: tuple[State, ...]
-    """The job states that this change applies to."""
+    """The job states that this change selects."""
     force = False
     """Whether the change overrides what protects a job. The audit row says so."""
     takes_keys: ClassVar[bool] = True
@@ -88,7 +92,7 @@ class Change(ABC):
 
     def why_not(self, row: Any) -> str | None:
         """Return why this job can't be changed, or None if it can."""
-        return None if row.state in self.states else f"it is {row.state}, not {' or '.join(self.states)}"
+        return None if choose(row, *self.transitions) else self.transitions[0].why_not(row)
 
     def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
         """Return why some of these jobs can't be changed, for reasons that their rows don't show."""
@@ -97,6 +101,14 @@ class Change(ABC):
     def names(self, row: Any) -> tuple[str, ...]:
         """Return the job's name followed by its aliases, which share deduplication keys."""
         return (row.job,)
+
+    def chosen(self, conn: Connection, rows: Sequence[Any]) -> list[ChosenJob]:
+        """Return those of the jobs that nothing refuses, each with its transition."""
+        if not (rows := [row for row in rows if not self.why_not(row)]):
+            return []
+        refused = self.refusals(conn, [row.id for row in rows])
+        pairs = ((row, choose(row, *self.transitions)) for row in rows if row.id not in refused)
+        return [ChosenJob(row.id, self.names(row), row.key, transition) for row, transition in pairs if transition]
 
     @abstractmethod
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
@@ -180,7 +192,7 @@ def in_batches(
     """
     changed: list[int] = []
     new_ids: list[int] = []
-    conflicts = unknown = 0
+    conflicts = unknown = refused = 0
     after: int | None = 0
     entry: int | None = None
     while after is not None:
@@ -189,15 +201,15 @@ def in_batches(
         while ids:
             size = BATCH if limit is None else min(BATCH, limit - len(changed))
             if size <= 0:
-                return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids))
+                return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids), refused)
             done, entry = yield from change(ids[:size], entry)
             del ids[:size]
             changed += done.ids
             new_ids += done.new_ids
-            conflicts, unknown = conflicts + done.conflicts, unknown + done.unknown
+            conflicts, unknown, refused = conflicts + done.conflicts, unknown + done.unknown, refused + done.refused
             if progress is not None:
                 progress(len(changed))
-    return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids))
+    return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids), refused)
 
 
 def _batch(
@@ -269,7 +281,7 @@ def _check(conn: Connection, change: Change, id: int) -> None:
 
 
 def _columns(db: SqlContext) -> str:
-    facts = f"payload = '' AS lacks_arguments, {endings.FACTS}"
+    facts = "payload = '' AS lacks_arguments, compensation"
     return ", ".join([*(db.dialect.quoted(name) for name in _COLUMNS), facts])
 
 
@@ -312,8 +324,4 @@ def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -
     columns = _columns(change.db)
     still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
-    rows = fetch(conn, uncached(f"{statement} {dialect.skip_locked() if lock else ''}"))
-    if not (rows := [row for row in rows if not change.why_not(row)]):
-        return []
-    refused = change.refusals(conn, [row.id for row in rows])
-    return [ChosenJob(id=row.id, names=change.names(row), key=row.key) for row in rows if row.id not in refused]
+    return change.chosen(conn, fetch(conn, uncached(f"{statement} {dialect.skip_locked() if lock else ''}")))

@@ -12,13 +12,22 @@ from sqlalchemy import BigInteger, ColumnElement, column, literal_column, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
 WAS_TRIED = "(attempt > 0 OR COALESCE(error_category, '') = 'retried')"
 """The condition that a pending job that isn't due is retrying, and not scheduled."""
 HAS_WAIT = "id IN (SELECT job_id FROM rowlock_step WHERE status = 'waiting')"
 """The condition that a pending job that is neither due nor retrying is waiting, and not scheduled."""
+WAITS = "SELECT 1 FROM rowlock_step w WHERE w.job_id = id AND w.status = 'waiting'"
+_IS_WORK = "(l.kind IN ('start', 'step', 'transaction', 'sleep', 'signal', 'children') OR l.batch IS NOT NULL)"
+_IS_UNFINISHED = """(l.status = 'again' OR (l.kind = 'start' AND NOT EXISTS (
+SELECT 1 FROM rowlock_step d WHERE d.job_id = l.job_id AND d.name = l.name AND d.kind IN ('step', 'transaction'))))"""
+LATEST_STEP = f"""(
+SELECT CASE WHEN {_IS_WORK} THEN l.name ELSE 'None' END FROM rowlock_step l WHERE l.job_id = id
+ ORDER BY {_IS_WORK} DESC, (l.kind = 'compensation') DESC, {_IS_UNFINISHED} DESC,
+          l.started_at DESC, l.number DESC, l.name LIMIT 1)"""
+"""The step or compensation that a job has begun last, unfinished ones first. 'None' if it has only saved markers."""
 IS_RETRIED = "(COALESCE(error_category, '') = 'retried')"
 """The condition that a job that is stored as succeeded has left its work to another job."""
 NEAR = 5_000

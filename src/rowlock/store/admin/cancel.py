@@ -1,18 +1,20 @@
 """Cancel jobs. Pending jobs are cancelled immediately, and running jobs get a request in `rowlock_cancel`.
 
 Cancelling never locks or waits for a running job. A pending job that another transaction has locked is treated as
-running. The end of a job that may not end is deferred (`store/jobs/endings.py`), also if it is dead or blocked.
+running. A saga compensates, also if it is dead or blocked, unless it has passed its point of no return.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.errors import InvalidState
+from rowlock.model.settlement import State
+from rowlock.model.steps import Compensation
+from rowlock.store import workers
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.bulk import (
     BulkResult,
@@ -25,19 +27,19 @@ from rowlock.store.admin.bulk import (
     still_matching,
 )
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
-from rowlock.store.admin.replay import DEAD_LETTERS
-from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Requeue
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import On, Operation, Step, atomically
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
-from rowlock.store.jobs import endings
-from rowlock.store.jobs.cancel_requests import AS_CANCELLED
+from rowlock.store.jobs import sagas, transitions
 from rowlock.store.jobs.freed_keys import remember
-from rowlock.store.operation import On, Operation, Step, atomically
+from rowlock.store.jobs.transitions import ACTIVE, DEAD_LETTERS, Transition
 from rowlock.store.types import uncached
 
-ACTIVE = (State.PENDING, State.RUNNING)
-"""The states in which any job can be cancelled."""
+CANCELS = (transitions.CANCEL, transitions.REQUEST_CANCEL, transitions.CANCEL_SAGA)
+"""What a cancel can do to a job. The first that applies counts."""
+_FORCED = (transitions.FORCE_CANCEL, transitions.FORCE_REQUEST, *CANCELS)
+_BUSY = "another transaction is changing it. Try again."
 Rows = dict[int, Any]
 
 
@@ -45,41 +47,38 @@ class CancelResult(NamedTuple):
     """The result of one batch."""
 
     changed: dict[int, State]
-    """The new states: cancelled, running with a cancel request, or pending with a deferred end."""
+    """The new states: cancelled, running with a cancel request, or pending while it compensates."""
     entry: int | None
     """The id of the change's row in the audit table."""
     seen: Rows
     """The rows before the change. Those that were locked are current, also in an older snapshot."""
-    conflicts: Mapping[int, int] = {}
-    """The dead or blocked jobs that can't become pending, each with the active job that has its key."""
+    refused: Mapping[int, str] = {}
+    """Why some sagas can't compensate."""
 
 
 def cancel_one(
     db: Database, id: int, *, by: str | None = None, dry_run: bool = False, force: bool = False
 ) -> Operation[State]:
-    """Cancel one job, and return the state that it has now. A job that is cancelled or ending stays as it is.
+    """Cancel one job, and return the state that it has now. A job that is cancelled or compensating stays as it is.
 
-    Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`.
+    Raises `NotFound` or `InvalidState`.
     """
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
     result = yield from _batch(db, Filter(), [id], AuditContext({"id": id}, by), None, dry_run=dry_run, force=force)
     if id in result.changed:
         return result.changed[id]
-    if result.conflicts.get(id) == UNSEEN:
-        raise EnqueueBusy(f"Job {id} can't be changed while another transaction is enqueueing the same key. Try again.")
-    if id in result.conflicts:
-        raise KeyTaken(id, result.conflicts[id])
     if (row := result.seen.get(id)) is None:
         raise no_record(db, id)
-    if row.state == State.CANCELLED or (
-        (row.is_deferred or row.is_closed) and row.state != State.RUNNING and not force
-    ):
+    has_given_up = row.compensation in transitions.GIVEN_UP
+    if row.state == State.CANCELLED or (has_given_up and row.state != State.RUNNING and not force):
         return State(row.state)
-    if _effect(row, force=force) is None:
+    if id in result.refused:
+        why = result.refused[id]
+    elif _transition(row, force=force) is None:
         why = f"it is {row.state}. Only pending or running jobs can be cancelled."
     else:
-        why = (yield from _needed(db, [id])).get(id, "another transaction is changing it. Try again.")
+        why = (yield from _needed(db, [id])).get(id, _BUSY)
     raise InvalidState(f"Job {id} can't be cancelled, because {why}")
 
 
@@ -99,50 +98,64 @@ def cancel_all(
     """
     refuse_state(filter, (*ACTIVE, *DEAD_LETTERS), "cancelled")
     audit = AuditContext(audit_context_of(filter), by)
+    committed: list[int] = []
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         result = yield from _batch(db, filter, ids, audit, entry, dry_run=dry_run, force=force)
-        return BulkResult(len(result.changed), len(result.conflicts), ids=tuple(sorted(result.changed))), result.entry
+        changed = tuple(sorted(result.changed))
+        return BulkResult(len(changed), 0, ids=changed, refused=len(result.refused)), result.entry
 
     def page(after: int, conn: Connection) -> IdPage:
         ids, following = oldest_page(conn, db, filter, ACTIVE, after, ())
         if not after and filter.state is None and "key" in filter.values:
-            stopped = [row.id for row in endings.stopped_with_key(conn, db, filter.values["key"])]
+            stopped = sagas.stopped_with_key(conn, db, filter.values["key"])
             ids = sorted(
                 {*ids, *still_matching(conn, db, filter, [id for id in stopped if id in (filter.ids or [id])])}
             )
-        return ids, following
+        return (ids if after else sorted({*ids, *committed})), following
 
+    if "key" in filter.values and db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
+        committed += yield Step(lambda conn: page(0, conn)[0], On.OUTSIDE_SNAPSHOT)
     return (yield from in_batches(page, next_batch, limit, progress))
 
 
-def _effect(row: Any, *, force: bool) -> State | None:
-    """Return the state that a cancel gives a job, or None if it changes nothing."""
-    if row.state == State.RUNNING:
-        return State.RUNNING
-    if row.may_not_end and not force:
-        return None if row.is_deferred else State.PENDING
-    return State.CANCELLED if row.may_not_end or row.state == State.PENDING else None
+def _transition(row: Any, *, force: bool) -> Transition | None:
+    """Return what a cancel does to a job, or None if it changes nothing."""
+    return transitions.choose(row, *(_FORCED if force else CANCELS))
+
+
+def _refusals(conn: Connection, db: Database, rows: Rows) -> dict[int, str]:
+    """Return why some of these jobs can't compensate, although they are sagas that haven't begun to."""
+    past = [row for row in rows.values() if row.compensation == Compensation.PAST_POINT]
+    return still_running(conn, db, rows.values()) | {row.id: str(transitions.CANCEL_SAGA.why_not(row)) for row in past}
+
+
+def still_running(conn: Connection, db: Database, rows: Collection[Any]) -> dict[int, str]:
+    """Return a refusal for each of these jobs whose handler a live worker has abandoned."""
+    return {
+        row.id: f"its handler may still be running in worker {row.claimed_by}. Stop that worker first."
+        for row in rows
+        if transitions.is_abandoned(row)
+        and any(each.is_alive and each.name == row.claimed_by for each in workers.list_(conn, db))
+    }
 
 
 def _batch(
     db: Database, filter: Filter, ids: list[int], audit: AuditContext, entry: int | None, *, dry_run: bool, force: bool
 ) -> Operation[CancelResult]:
     rows = yield from _current(db, ids)
-    planned = {id: state for id, row in rows.items() if (state := _effect(row, force=force)) is not None}
+    refused: dict[int, str] = {} if force else (yield Step(lambda conn: _refusals(conn, db, rows)))
+    planned = {id: each.target or State.RUNNING for id, row in rows.items() if (each := _transition(row, force=force))}
     if planned and not force:
-        refused = yield from _needed(db, sorted(planned))
-        planned = {id: state for id, state in planned.items() if id not in refused}
-    if dry_run and (ended := [rows[id] for id in planned if rows[id].state in DEAD_LETTERS and not force]):
-        taken: Mapping[int, int] = yield Step(lambda conn: _reopen(conn, db, ended, dry_run=True))
-        return CancelResult({id: state for id, state in planned.items() if id not in taken}, entry, rows, taken)
+        skipped = refused | (yield from _needed(db, sorted(planned)))
+        planned = {id: state for id, state in planned.items() if id not in skipped}
     if dry_run or not planned:
-        return CancelResult(planned, entry, rows)
+        return CancelResult(planned, entry, rows, refused)
     states = {id: rows[id].state for id in planned}
     result = yield from atomically(
         db, lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force)
     )
-    return result._replace(seen=rows | result.seen)
+    return result._replace(seen=rows | result.seen, refused={**refused, **result.refused})
 
 
 def _needed(db: Database, ids: list[int]) -> Operation[dict[int, str]]:
@@ -167,7 +180,7 @@ def _rows(conn: Connection, db: Database, ids: Collection[int], *, lock: bool = 
     """Return the jobs' rows. With `lock`, lock them, and skip those that are locked."""
     if not ids:
         return {}
-    jobs = db.dialect.select_jobs(f"id, job, {db.dialect.quoted('key')}, state, {endings.FACTS}", sorted(ids))
+    jobs = db.dialect.select_jobs("id, state, compensation, error_category, claimed_by", sorted(ids))
     statement = f"{jobs} ORDER BY id {db.dialect.skip_locked()}" if lock else jobs
     return {row.id: row for row in fetch(conn, uncached(statement))}
 
@@ -185,35 +198,30 @@ def cancel_or_request(
     """Cancel jobs that were seen in these states, or write cancel requests. `entry` is the audit row's id."""
     locked = _rows(conn, db, [id for id, state in states.items() if force or state != State.RUNNING], lock=True)
     matches = still_matching(conn, db, filter, sorted(states))
-    effects = {id: _effect(row, force=force) for id, row in locked.items() if id in matches}
+    if "key" in filter.values and (others := states.keys() - matches):
+        hidden = others - _rows(conn, db, others).keys()  # they have matched outside of the caller's snapshot
+        matches |= {id for id in hidden if filter.state in {None, locked[id].state if id in locked else states[id]}}
     # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
-    effects |= {id: State.RUNNING for id in matches - locked.keys() if states[id] in ACTIVE}
-    changed = {id: state for id, state in effects.items() if state is not None}
-    if force:
-        endings.allow(conn, db, sorted(changed.keys() & locked.keys()))
-    _end(conn, db, ending := [id for id, state in changed.items() if state is State.CANCELLED])
-    deferred = [locked[id] for id, state in changed.items() if state is State.PENDING]
-    endings.defer(conn, db, [row.id for row in deferred if row.state == State.PENDING], ErrorCategory.CANCELLED)
-    conflicts = _reopen(conn, db, [row for row in deferred if row.state != State.PENDING])
-    changed = {id: state for id, state in changed.items() if id not in conflicts}
-    remember(conn, db, ending)
+    busy = [id for id in matches - locked.keys() if states[id] in ACTIVE]
+    # Without the lock, `force` can't take back a point of no return, so its request would be discarded.
+    refused = _refusals(conn, db, _rows(conn, db, busy) if force else locked)
+    changed = {id: State.RUNNING for id in busy if id not in refused}
+    chosen = {id: _transition(row, force=force) for id, row in locked.items() if id in matches and id not in refused}
+    for transition in _FORCED:
+        ids = [id for id, each in chosen.items() if each is transition]
+        changed |= dict.fromkeys(ids, transition.target or State.RUNNING)
+        if transition is not transitions.REQUEST_CANCEL:
+            transition.apply(conn, db, ids)
+    if force and (forced := sorted(changed.keys() & locked.keys())):
+        for feature in db.features:
+            feature.after_force(conn, db, forced)
+    remember(conn, db, [id for id, state in changed.items() if state is State.CANCELLED])
     if to_request := sorted(id for id, state in changed.items() if state is State.RUNNING):
         db.dialect.note_cancels(conn, db, to_request, audit.by)
+        if force:
+            conn.execute(uncached(f"UPDATE rowlock_cancel SET forced = 1 WHERE id {db.dialect.in_ids(to_request)}"))
+        if not db.in_transaction(conn):
+            db.has_requested_cancels = True
     if changed:
         entry = note_more(conn, db, Action.CANCEL, audit.forced(force), entry, len(changed))
-    return CancelResult(changed, entry, locked, conflicts)
-
-
-def _end(conn: Connection, db: Database, ids: Sequence[int]) -> None:
-    """Cancel jobs that this transaction has locked."""
-    if ids:  # the clock is read after the locks are held (L2)
-        change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
-        conn.execute(uncached(db.dialect.update_jobs(change, sorted(ids))), db.now_params())
-
-
-def _reopen(conn: Connection, db: Database, rows: Sequence[Any], *, dry_run: bool = False) -> Mapping[int, int]:
-    """Make locked dead or blocked jobs pending with a deferred end. Return those whose key another job has."""
-    if not rows:
-        return {}
-    requeue = Requeue(db, endings.deferral(db, ErrorCategory.CANCELLED), {}, dry_run=dry_run)
-    return requeue.run(conn, [ChosenJob(row.id, (row.job,), row.key) for row in rows]).conflicts
+    return CancelResult(changed, entry, locked, dict.fromkeys(refused, _BUSY) if force else refused)

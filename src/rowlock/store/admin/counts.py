@@ -23,8 +23,8 @@ from sqlalchemy.engine import Connection
 from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import Ending, State
 from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, WAS_TRIED, by_index
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
 from rowlock.store.utc_datetime import Instant
 
@@ -86,6 +86,7 @@ class FailureGroup:
     first: datetime | None
     last: datetime | None
     latest_id: int
+    compensated: int
 
 
 class Survey(NamedTuple):
@@ -117,11 +118,13 @@ def survey(conn: Connection, db: SqlContext, counted: Collection[State] = (), fa
             continue
         if kind == "count":
             oldest = row.first if jobs > row.future else None
-            waits = int(row.future), False, oldest, int(row.retrying), waiting.get(name, 0) if row.future else 0
+            in_steps = waiting.get(name, 0) + int(row.id) if row.future else 0
+            waits = int(row.future), False, oldest, int(row.retrying), in_steps
             found.counts.append(Count(name, _state(row.state), jobs, *waits))
         elif kind == "failure":
             cause, times = (as_str(row.category), as_str(row.error)), (row.first, row.last)
-            found.failures.append(FailureGroup(name, State(as_str(row.state)), *cause, jobs, *times, int(row.id)))
+            group = FailureGroup(name, State(as_str(row.state)), *cause, jobs, *times, int(row.id), int(row.future))
+            found.failures.append(group)
     by_queue = attrgetter("queue", "state")
     found.counts[:] = sorted((each for each in found.counts if each.queue != NOTES_QUEUE), key=by_queue)
     return found
@@ -133,12 +136,13 @@ def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(S
 
 
 def _count_sql(db: SqlContext, state: State) -> str:
-    waits = "0, 0, NULL"
+    waits = "0, 0, NULL, NULL, 0"
     if state is State.PENDING:
-        later = f"SUM(CASE WHEN run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"
-        waits = f"{later}, SUM(CASE WHEN {_is_retrying(db)} THEN 1 ELSE 0 END), MIN(run_at)"
+        held = "COUNT(*) - COUNT(run_at)"  # counts have no use for the union's column `id`, so it carries this
+        later = f"SUM(CASE WHEN run_at <= {db.dialect.scan_now(db)} THEN 0 ELSE 1 END)"
+        waits = f"{later}, SUM(CASE WHEN {_is_retrying(db)} THEN 1 ELSE 0 END), MIN(run_at), NULL, {held}"
     return (
-        f"SELECT 'count', {_shown(state)}, queue, NULL, NULL, COUNT(*), {waits}, NULL, 0"
+        f"SELECT 'count', {_shown(state)}, queue, NULL, NULL, COUNT(*), {waits}"
         f" FROM {table_of(db, state)} GROUP BY queue{', 2' if state is State.SUCCEEDED else ''}"
     )
 
@@ -164,8 +168,9 @@ def _failures_sql(db: SqlContext, state: State) -> str:
     source, time = " WHERE ".join(by_index(db, state)), "finished_at"
     if state is State.PENDING:
         source, time = f"{table_of(db, state)} AND {_is_retrying(db)}", "claimed_at"
+    done = "SUM(CASE WHEN compensation = 'done' THEN 1 ELSE 0 END)" if state is State.DEAD else "0"  # in `future`
     return (
-        f"SELECT 'failure', '{state}', job, error_category, error_class, COUNT(*), 0, 0, MIN({time}), MAX({time}),"
+        f"SELECT 'failure', '{state}', job, error_category, error_class, COUNT(*), {done}, 0, MIN({time}), MAX({time}),"
         f" MAX(id) FROM {source} GROUP BY job, error_category, error_class"
     )
 
@@ -187,6 +192,13 @@ def total(conn: Connection, db: SqlContext, state: State) -> tuple[int, bool]:
     if not _is_exact(conn, db, state):
         return round(_sample(conn, db, state)[0]), True
     return conn.exec_driver_sql(f"SELECT COUNT(*) FROM {table_of(db, state)}").scalar_one(), False
+
+
+def unresolved(conn: Connection, db: SqlContext) -> int:
+    """Return the number of dead and blocked jobs, without those that have been compensated."""
+    dead = f"{' WHERE '.join(by_index(db, State.DEAD))} AND coalesce(compensation, '') <> 'done'"
+    statement = f"SELECT COUNT(*) FROM {dead} UNION ALL SELECT COUNT(*) FROM {table_of(db, State.BLOCKED)}"
+    return sum(conn.exec_driver_sql(statement).scalars())
 
 
 def _is_exact(conn: Connection, db: SqlContext, state: State) -> bool:

@@ -21,12 +21,12 @@ from rowlock.store.admin.blockers import blocker_of
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
 from rowlock.store.admin.runnable import KnownVersions, own_jobs, why_not
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.claim_queries import IS_VERSION, startable
 from rowlock.store.jobs.capacity import Capacity, in_work
 from rowlock.store.jobs.known_jobs import last_announced
 from rowlock.store.jobs.rescue import end_of_exhausted
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import LIMITED, READY, JobVersion
 from rowlock.store.workers import HEARTBEAT_TIMEOUT, serving
 
@@ -166,15 +166,10 @@ def _pending(
     version = JobVersion(record.job, record.fingerprint)
     announced = last_announced(conn, db, version)
     here, has_worker = version in versions, announced is not None and now - announced <= HEARTBEAT_TIMEOUT
-    unknown = [] if here else _unknown(record, versions, announced and now - announced, unknown_ms)
-    if record.run_at > now:
-        # After a failed attempt, the job waits for its retry instead.
-        for feature in () if record.attempt else db.features:
-            if wait := feature.explain_wait(conn, record.id, now):
-                return _Answer(Reason.IN_STEP, [wait[0], *unknown], dict(wait[1]))
-        summary = f"it is not due before {in_utc(record.run_at)}, in {about(record.run_at - now)}"
-        clauses = [summary, *_after_failure(db, record), *unknown]
-        return _Answer(Reason.NOT_DUE, clauses, {"until": record.run_at, **_failure(record)})
+    unseen_for = announced and now - announced
+    unknown = [] if here or record.is_compensating else _unknown(record, versions, unseen_for, unknown_ms)
+    if record.run_at is None or record.run_at > now:
+        return _not_due(conn, db, record, now, unknown)
     since = paused_since(conn, record.queue)
     if since is not None:
         summary = f"it is due, and its queue {record.queue!r} has been paused since {in_utc(since)}"
@@ -188,8 +183,7 @@ def _pending(
     command = versions[version].command if here else None
     start = f"start `{command or f'{db.program} run'}`"
     if not has_worker:
-        period = _period(announced and now - announced)
-        summary = f"it is due, but no worker has declared job {record.job!r} {period}"
+        summary = f"it is due, but no worker has declared job {record.job!r} {_period(unseen_for)}"
         return _Answer(Reason.NO_WORKER, [summary, start], facts)
     served = serving(conn, db, record.queue)
     served = served and [each for each in served if each.command == command]
@@ -220,6 +214,18 @@ def _pending(
     )
     clauses = [summary] if served else [summary, f"if no worker runs, {start}"]
     return _Answer(Reason.WAITING, clauses, facts)
+
+
+def _not_due(conn: Connection, db: SqlContext, record: JobRecord, now: datetime, unknown: list[str]) -> _Answer:
+    # After a failed attempt, the job waits for its retry instead.
+    for feature in () if record.attempt and record.run_at else db.features:
+        if wait := feature.explain_wait(conn, record.id, now):
+            return _Answer(Reason.IN_STEP, [wait[0], *unknown], dict(wait[1]))
+    if record.run_at is None:
+        return _Answer(Reason.IN_STEP, ["it waits for its children", *unknown], {})
+    summary = f"it is not due before {in_utc(record.run_at)}, in {about(record.run_at - now)}"
+    clauses = [summary, *_after_failure(db, record), *unknown]
+    return _Answer(Reason.NOT_DUE, clauses, {"until": record.run_at, **_failure(record)})
 
 
 def _exhausted(record: JobRecord) -> _Answer:
@@ -261,7 +267,7 @@ def _unknown(record: JobRecord, versions: KnownVersions, unseen_for: timedelta |
 def _signature_changes(db: SqlContext, record: JobRecord, versions: KnownVersions) -> list[str]:
     """Return how the declared signature differs from the job's stored one, if this application can't read that."""
     stored = db.payload_schemas.get(without_marks(record.fingerprint))
-    if stored is None or JobVersion(record.job, record.fingerprint) in versions:
+    if stored is None or record.is_compensating or JobVersion(record.job, record.fingerprint) in versions:
         return []
     present = next((versions[each].schema for each in versions if each.job == record.job), None)
     return [] if present is None else signature_changes(stored, present)
@@ -346,7 +352,7 @@ SELECT count(*) FROM (
      AND t.run_at <= :now AND (t.priority, t.run_at, t.id) < (:priority, :run_at, :id) AND {startable(":now")}
      AND EXISTS (SELECT 1 FROM rowlock_known_job v WHERE {IS_VERSION} AND v.announced_at >= :since)
    LIMIT {MAX_BEFORE}) ahead""")
-    times = {"now": now, "run_at": record.run_at, "since": now - HEARTBEAT_TIMEOUT}
+    times = {"now": now, "run_at": record.run_at or now, "since": now - HEARTBEAT_TIMEOUT}
     params = {"queue": record.queue, "wait_key": wait_key, "priority": record.priority, "id": record.id}
     return conn.execute(statement, params | {name: db.dialect.to_db(at) for name, at in times.items()}).scalar_one()
 

@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import survey
 from rowlock.store.admin.records import JobRecord, listed
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 FAILURE_STATES = (State.DEAD, State.BLOCKED, State.PENDING)
 
@@ -31,6 +31,8 @@ class Failure:
     """When the group's first and last job finished. For retrying jobs, when their last attempt started."""
     latest: JobRecord
     """The newest job of the group."""
+    compensated: int
+    """How many of the jobs are sagas or their children whose work is undone, so that nothing is left to fix."""
 
 
 def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> list[Failure]:
@@ -38,8 +40,8 @@ def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> lis
     found = survey(conn, db, failed=FAILURE_STATES if retrying else (State.DEAD, State.BLOCKED)).failures
     records = {record.id: record for record in listed(conn, db, [each.latest_id for each in found])}
     groups = [
-        Failure(each.job, each.state, each.category, each.error, each.count, each.first, each.last, latest)
-        for each in found
-        if (latest := records.get(each.latest_id))
+        Failure(it.job, it.state, it.category, it.error, it.count, it.first, it.last, latest, it.compensated)
+        for it in found
+        if (latest := records.get(it.latest_id))
     ]
     return sorted(groups, key=lambda group: group.last or group.latest.created_at, reverse=True)

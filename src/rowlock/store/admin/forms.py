@@ -6,7 +6,7 @@ import hashlib
 
 from sqlalchemy import Connection
 
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 
 def use(conn: Connection, db: SqlContext, id: str) -> bool:

@@ -17,10 +17,10 @@ from rowlock.model.validation import did_you_mean, shown
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.store.jobs.capacity import in_work, read_numbers
-from rowlock.store.operation import On, Operation, Step
+from rowlock.store.sql_context import SqlContext, database_now
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         if from_snapshot and stored[name].rate is not None:
             raise TransactionMisuse(
                 f"Rate limit {shown(name)} can't be changed at this isolation level, which hides newer jobs. Use READ "
-                "COMMITTED, or leave out connection=."
+                "COMMITTED, or pass detached=True instead of a connection."
             )
         conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
         _reopen(conn, db, name)

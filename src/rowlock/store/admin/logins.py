@@ -6,8 +6,8 @@ from datetime import timedelta
 
 from sqlalchemy import Connection, select
 
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.schema import login
+from rowlock.store.sql_context import SqlContext, database_now
 
 
 def add(conn: Connection, db: SqlContext, digest: str, name: str, lifetime: timedelta) -> None:

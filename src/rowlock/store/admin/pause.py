@@ -10,8 +10,8 @@ from sqlalchemy.engine import Connection
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
-from rowlock.store.database import Database
-from rowlock.store.operation import Operation, Step
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import Operation, atomically
 
 
 def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
@@ -24,7 +24,7 @@ def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]
         audit.note(conn, db, Action.PAUSE, detail={"queue": queue}, by=by)
         return True
 
-    return (yield Step(write))
+    return (yield from atomically(db, write))
 
 
 def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
@@ -37,7 +37,7 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
         audit.note(conn, db, Action.RESUME, detail={"queue": queue}, by=by)
         return True
 
-    return (yield Step(write))
+    return (yield from atomically(db, write))
 
 
 def paused(conn: Connection, _db: Database) -> dict[str, datetime]:

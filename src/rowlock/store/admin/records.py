@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import BigInteger, ColumnElement, Row, column, literal_column, select
+from sqlalchemy import BigInteger, ColumnElement, Row, and_, column, literal_column, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
@@ -19,13 +19,13 @@ from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
 from rowlock.model.steps import Compensation, waits_for
 from rowlock.model.validation import MAX_ID
 from rowlock.store import schema
-from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, WAS_TRIED, among, newest, oldest
+from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, LATEST_STEP, WAITS, WAS_TRIED, among, newest, oldest
 from rowlock.store.admin.text_search import TextSearch
-from rowlock.store.database import Database
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.failed_attempts import locations_of
 from rowlock.store.feature import JobSet, feature_named
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str, uncached
 from rowlock.store.utc_datetime import Instant
 
@@ -49,7 +49,8 @@ class JobRecord:
     queue: str
     priority: int
     state: State
-    run_at: datetime
+    run_at: datetime | None
+    """When the job is or was due. None while it waits for its children or its compensations."""
     attempt: int
     max_attempts: int
     timeout_ms: int
@@ -69,7 +70,7 @@ class JobRecord:
     expires_at: datetime | None = None
     """The time after which no attempt starts. None if the job never expires."""
     compensation: str | None = None
-    """How far the job is with its compensations: outstanding, running, done or dropped. None if it has none."""
+    """How far the job is with its compensations: outstanding, past_point, running, done, dropped or None."""
     error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     waits_for: str | None = None
@@ -177,7 +178,8 @@ def list_(
     else:
         rest = conditions(conn, db, replace(filter, state=None))
         # Retrying jobs stay on the index `rowlock_job_due`, because `rowlock_job_version` lacks `attempt`.
-        if filter.state is State.PENDING and "job" in filter.values and filter.phase is not Phase.RETRYING:
+        by_name = db.dialect.index_hints.partial and "job" in filter.values
+        if by_name and filter.state is State.PENDING and filter.phase is not Phase.RETRYING:
             rest.append(literal_column(f"({BY_VERSION})"))  # lets the planner use the index by job name
         ids = newest(conn, db, filter.state, newer + rest, before=before, limit=limit + 1)
         following = ids[limit - 1] if len(ids) > limit else None
@@ -253,9 +255,17 @@ def _conditions_of(conn: Connection, db: SqlContext, filter: Filter, name: str) 
         return [column("created_at", Instant) >= database_now(conn, db) - value]
     if name == "waiting":
         return [literal_column(db.dialect.is_still(State.PENDING)), literal_column(HAS_WAIT)]
+    if name == "step":
+        at_step = f"(EXISTS ({WAITS} AND w.name = :step) OR (NOT EXISTS ({WAITS}) AND {LATEST_STEP} = :step))"
+        return [and_(text(at_step).bindparams(step=value))]
     if name == "batch" and (jobs := filter.job_set(db)) is not None:
         return _in_set(conn, jobs)
     raise NotImplementedError(name)  # an ignored filter would select all jobs
+
+
+def not_due(now: datetime) -> ColumnElement[bool]:
+    """Return the condition that a pending job is due later, or has no due time."""
+    return (column("run_at", Instant) > now) | column("run_at").is_(None)
 
 
 def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
@@ -265,7 +275,9 @@ def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
         return run_at <= now
     if phase is Phase.RETRYING:
         return (run_at > now) & literal_column(WAS_TRIED)
-    return (run_at > now) & literal_column(f"NOT {WAS_TRIED} AND {HAS_WAIT if phase is Phase.WAITING else _NO_WAIT}")
+    if phase is Phase.WAITING:
+        return run_at.is_(None) | ((run_at > now) & literal_column(f"NOT {WAS_TRIED} AND {HAS_WAIT}"))
+    return (run_at > now) & literal_column(f"NOT {WAS_TRIED} AND {_NO_WAIT}")
 
 
 def state_of(record: JobRecord) -> State | Ending:
@@ -278,6 +290,8 @@ def phase_of(record: JobRecord, now: datetime) -> State | Phase | Ending:
     """Return the phase of a pending job, or the shown state of any other."""
     if record.state is not State.PENDING:
         return state_of(record)
+    if record.run_at is None:
+        return Phase.WAITING
     if record.run_at <= now:
         return Phase.DUE
     was_tried = record.attempt > 0 or record.error_category == ErrorCategory.RETRIED
@@ -297,7 +311,9 @@ def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
     failed = [row.id for row in rows if row.error_category in located]
     locations = locations_of(conn, failed) if failed else {}
     step, waits = schema.step.c, dict[int, str]()
-    for ids in batched([row.id for row in rows if row.state == State.PENDING and not row.attempt], 1_000):
+    for ids in batched(
+        [row.id for row in rows if row.state == State.PENDING and not (row.attempt and row.run_at)], 1_000
+    ):
         found = select(step.job_id, step.kind, step.name, step.signal_name).where(step.job_id.in_(ids))
         waits |= {
             id: waits_for(*wait)

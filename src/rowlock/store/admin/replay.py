@@ -10,26 +10,29 @@ from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued, due_again
+from rowlock.store.admin.cancel import still_running
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
-from rowlock.store.jobs import endings
+from rowlock.store.jobs import sagas
+from rowlock.store.jobs.freed_keys import remember
 from rowlock.store.jobs.known_jobs import possibly_unserved
+from rowlock.store.jobs.transitions import (
+    DEAD_LETTERS,
+    FORCE_PURGE,
+    FORCE_RESTART,
+    GIVEN_UP,
+    PURGE,
+    REPLAY,
+    REPLAY_COMPENSATIONS,
+    RESTART,
+)
 from rowlock.store.types import JobVersion, uncached
-
-DEAD_LETTERS = (State.DEAD, State.BLOCKED)
-
-# The last error stays visible until the job finishes again. The token is kept too: a worker that lost its connection
-# while settling uses it to see that its settlement was committed (L1).
-_RESET_ATTEMPTS = "attempt = 0, handed_back = 0, suspicion = 0, expires_at = NULL"
-_FORGET_CANCEL = "error_category = CASE WHEN state = 'cancelled' THEN NULL ELSE error_category END"
-_OUTSTANDING = "it has outstanding compensations. Finish them with a cancel or a replay, or drop them with force."
 
 
 class RunAgain(Change):
@@ -63,7 +66,8 @@ class Replay(RunAgain):
 
     action: ClassVar[Action] = Action.REPLAY
     done: ClassVar[str] = "replayed"
-    states = (*DEAD_LETTERS, State.CANCELLED)
+    transitions = (REPLAY, REPLAY_COMPENSATIONS)
+    states = REPLAY.sources
 
     def __init__(
         self,
@@ -77,25 +81,28 @@ class Replay(RunAgain):
         super().__init__(db, versions)
         self._restart = restart
         self.force = force
+        if restart:
+            self.transitions = (FORCE_RESTART if force else RESTART,)
         if not cancelled:
             self.states = DEAD_LETTERS
 
     @override
-    def why_not(self, row: Any) -> str | None:
-        if why := super().why_not(row):
-            return why
-        if self._restart:
-            return _OUTSTANDING if row.may_not_end and not self.force else None
-        return "its work has been undone or given up. Use restart to do it anew." if row.is_closed else None
+    def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
+        jobs = self.db.dialect.select_jobs("id, state, compensation, error_category, claimed_by", ids)
+        rows = fetch(conn, uncached(jobs))
+        refused = {} if self.force else still_running(conn, self.db, rows)
+        # Only a whole saga can start over. A part of it would build on work that has been undone.
+        if self._restart and (undone := [row.id for row in rows if row.compensation in GIVEN_UP]):
+            refused |= sagas.continued(conn, self.db, undone) | sagas.unwanted_children(conn, self.db, undone)
+        return refused
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        more = f"{due_again(self.db)}, {_RESET_ATTEMPTS}, {_FORGET_CANCEL}"
-        made = Requeue(self.db, more, held, dry_run=dry_run).run(conn, rows)
+        made = Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
         if made.ids and not dry_run:
-            if self.force:
-                endings.allow(conn, self.db, made.ids)
             for feature in self.db.features:
+                if self.force:
+                    feature.after_force(conn, self.db, made.ids)
                 feature.after_replay(conn, self.db, made.ids, restart=self._restart)
         return made
 
@@ -105,16 +112,13 @@ class Purge(Change):
 
     action: ClassVar[Action] = Action.PURGE
     done: ClassVar[str] = "purged"
-    states = DEAD_LETTERS
+    states = PURGE.sources
     takes_keys: ClassVar[bool] = False
 
     def __init__(self, db: Database, *, force: bool = False) -> None:
         super().__init__(db)
         self.force = force
-
-    @override
-    def why_not(self, row: Any) -> str | None:
-        return super().why_not(row) or (_OUTSTANDING if row.may_not_end and not self.force else None)
+        self.transitions = (FORCE_PURGE if force else PURGE,)
 
     @override
     def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
@@ -126,10 +130,11 @@ class Purge(Change):
         if ids and not dry_run:
             dialect = self.db.dialect
             still = dialect.is_still(*DEAD_LETTERS)
-            if self.force:
-                endings.allow(conn, self.db, ids)
+            for feature in self.db.features if self.force else ():
+                feature.after_force(conn, self.db, ids)
             for feature in self.db.features:
                 feature.before_delete(conn, self.db, ids)
             conn.execute(uncached(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))
             failed_attempts.delete_of(conn, self.db, ids)
+            remember(conn, self.db, ids)
         return Requeued(ids, {}, {})

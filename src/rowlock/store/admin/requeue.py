@@ -13,13 +13,12 @@ from typing import NamedTuple
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from rowlock.model.settlement import State
-from rowlock.store.db import SqlContext, database_now, savepoint
+from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
-from rowlock.store.jobs.endings import IS_DEFERRED, never
 from rowlock.store.jobs.freed_keys import freed
-from rowlock.store.operation import On, Operation, Step
-from rowlock.store.types import UNPARK, Found, uncached
+from rowlock.store.jobs.transitions import Transition
+from rowlock.store.sql_context import SqlContext, savepoint
+from rowlock.store.types import Found
 
 
 class ChosenJob(NamedTuple):
@@ -29,14 +28,13 @@ class ChosenJob(NamedTuple):
     names: tuple[str, ...]
     """The job's name followed by its aliases, which share deduplication keys."""
     key: str | None
+    transition: Transition
 
 
 Holders = dict[tuple[str, str], int]
 """A map from (job name, deduplication key) to the id of the active job with that key."""
 UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
-
-_PENDING = f"state = 'pending', finished_at = NULL, lease_expires_at = NULL, {UNPARK}"
 
 
 class Requeued(NamedTuple):
@@ -50,12 +48,6 @@ class Requeued(NamedTuple):
     """The deduplication keys that the requeued jobs now hold."""
     new_ids: tuple[int, ...] = ()
     """The jobs that a rerun created."""
-
-
-def due_again(db: SqlContext) -> str:
-    """Return the SET clause of a replay's `run_at`: now, except that a cancelled job keeps a future one."""
-    kept = "WHEN state = 'cancelled' AND run_at > :now THEN run_at"
-    return f"run_at = CASE WHEN {IS_DEFERRED} THEN {never(db)} {kept} ELSE :now END"
 
 
 def held_outside(db: SqlContext, rows: Sequence[ChosenJob]) -> Operation[Holders]:
@@ -74,14 +66,10 @@ def held_outside(db: SqlContext, rows: Sequence[ChosenJob]) -> Operation[Holders
 
 
 class Requeue:
-    """An update that makes jobs pending again, skipping key conflicts.
+    """An update that makes jobs pending again, each by its transition, and skips key conflicts."""
 
-    `more` has the other SET assignments, with one for `run_at`. They come first, because MySQL evaluates them in order.
-    """
-
-    def __init__(self, db: SqlContext, more: str, held: Holders, *, dry_run: bool) -> None:
+    def __init__(self, db: SqlContext, held: Holders, *, dry_run: bool) -> None:
         self._db = db
-        self._more = more
         self._held = held
         self._dry_run = dry_run
         self._made = Requeued([], {}, {})
@@ -126,11 +114,10 @@ class Requeue:
     def _update(self, conn: Connection, rows: Sequence[ChosenJob]) -> bool:
         """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""
         dialect = self._db.dialect
-        change = f"{self._more}, {_PENDING}"
-        statement = dialect.update_jobs(change, [row.id for row in rows], State.BLOCKED, State.DEAD, State.CANCELLED)
         try:
             with savepoint(conn, self._db):
-                conn.execute(uncached(statement), {"now": dialect.to_db(database_now(conn, self._db))})
+                for transition in {row.transition for row in rows}:
+                    transition.apply(conn, self._db, [row.id for row in rows if row.transition == transition])
                 # Delete stale cancel requests, or they would cancel the requeued job.
                 forget(conn, self._db, cancel_requested(conn, self._db, [row.id for row in rows]))
         except DBAPIError as error:
@@ -144,7 +131,7 @@ class Requeue:
 
 def _by_names(rows: Sequence[ChosenJob]) -> dict[tuple[str, ...], list[str]]:
     keys: dict[tuple[str, ...], set[str]] = {}
-    for _, names, key in rows:
+    for _, names, key, _ in rows:
         if key is not None:
             keys.setdefault(names, set()).add(key)
     return {names: sorted(found) for names, found in sorted(keys.items())}

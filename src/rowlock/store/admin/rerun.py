@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -22,9 +22,11 @@ from rowlock.store import schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.replay import RunAgain
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
+from rowlock.store.connections.operation import Operation, Step
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import sagas
 from rowlock.store.jobs.insert import Insertion
-from rowlock.store.operation import Operation, Step
+from rowlock.store.jobs.transitions import RERUN
 from rowlock.store.types import as_str, uncached
 
 _STRINGS = ("job", "fingerprint", "payload", "key", "queue", "headers", "lock_name", "limit_name")
@@ -35,7 +37,8 @@ class Rerun(RunAgain):
 
     action: ClassVar[Action] = Action.RERUN
     done: ClassVar[str] = "run again"
-    states = (State.SUCCEEDED,)
+    transitions = (RERUN,)
+    states = RERUN.sources
 
     @override
     def begin(self) -> Operation[None]:
@@ -57,8 +60,12 @@ class Rerun(RunAgain):
         return super().why_not(row)
 
     @override
+    def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
+        return sagas.continued(conn, self.db, ids)
+
+    @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        planned = Requeue(self.db, "", held, dry_run=True).run(conn, rows)
+        planned = Requeue(self.db, held, dry_run=True).run(conn, rows)
         if dry_run or not planned.ids:
             return planned
         copies: dict[int, int] = {}

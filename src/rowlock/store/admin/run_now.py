@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from sqlalchemy import ColumnElement, column
+from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
+from rowlock.store.admin.records import not_due
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
-from rowlock.store.db import database_now
-from rowlock.store.operation import Operation, Step
-from rowlock.store.types import UNPARK, uncached
-from rowlock.store.utc_datetime import Instant
+from rowlock.store.connections.operation import Operation, Step
+from rowlock.store.jobs.transitions import RUN_NOW
+from rowlock.store.sql_context import database_now
 
 
 class RunNow(Change):
@@ -24,7 +24,8 @@ class RunNow(Change):
 
     action: ClassVar[Action] = Action.RUN_NOW
     done: ClassVar[str] = "made due"
-    states = (State.PENDING,)
+    transitions = (RUN_NOW,)
+    states = RUN_NOW.sources
     takes_keys: ClassVar[bool] = False
 
     @override
@@ -33,23 +34,20 @@ class RunNow(Change):
 
     @override
     def among(self) -> list[ColumnElement[bool]]:
-        return [column("run_at", Instant) > self._now]
+        return [not_due(self._now)]
 
     @override
     def why_not(self, row: Any) -> str | None:
-        if row.state == State.PENDING and row.is_deferred:
-            return "it is ending, so its handler doesn't run again."
-        if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
+        if row.state == State.PENDING and (run_at := self.db.dialect.from_db(row.run_at)) and run_at <= self._now:
             explain = self.db.command_hint("jobs", "explain", row.id)
             return f"it is already due. {explain} shows what it is waiting for."
         return super().why_not(row)
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        ids, dialect = [row.id for row in rows], self.db.dialect
+        ids = [row.id for row in rows]
         if ids and not dry_run:
-            statement = dialect.update_jobs(f"run_at = :now, {UNPARK}", ids, State.PENDING)
-            conn.execute(uncached(statement), {"now": dialect.to_db(self._now)})
+            RUN_NOW.apply(conn, self.db, ids, run_at=self._now)
             for feature in self.db.features:
                 feature.after_run_now(conn, self.db, ids)
         return Requeued(ids, {}, {})

@@ -11,15 +11,15 @@ from typing_extensions import override
 
 from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settings.settings import JobSettings
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.settlement import ErrorCategory
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued, due_again
-from rowlock.store.database import Database
+from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
+from rowlock.store.connections.database import Database
+from rowlock.store.jobs.transitions import UNBLOCK
 from rowlock.store.types import JobVersion
 
 _CATEGORIES = (ErrorCategory.UNKNOWN_JOB, ErrorCategory.SCHEMA_MISMATCH, ErrorCategory.INVALID_POLICY)
-_NOT_TRIED = "error_category = NULL, error_class = NULL, error_summary = NULL"
 
 
 class Known(NamedTuple):
@@ -50,7 +50,8 @@ class ReplayRunnable(Change):
 
     action: ClassVar[Action] = Action.REPLAY
     done: ClassVar[str] = "replayed as runnable"
-    states = (State.BLOCKED,)
+    transitions = (UNBLOCK,)
+    states = UNBLOCK.sources
 
     def __init__(self, db: Database, versions: KnownVersions) -> None:
         super().__init__(db)
@@ -70,13 +71,13 @@ class ReplayRunnable(Change):
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, f"{due_again(self.db)}, {_NOT_TRIED}", held, dry_run=dry_run).run(conn, rows)
+        return Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
 
 
 def why_not(versions: KnownVersions, row: Any) -> str | None:
     """Return why this application can't run the record, or None if it can."""
-    if row.state != State.BLOCKED.value:
-        return f"it is {row.state}, not blocked"
+    if why := UNBLOCK.why_not(row):
+        return why
     if row.error_category not in _CATEGORIES:
         return f"it is blocked as {row.error_category}, which a deploy can't fix. Use a plain replay, or purge it."
     known = versions.get(JobVersion(row.job, row.fingerprint))

@@ -27,9 +27,9 @@ from rowlock.store.admin.records import (
     list_among,
     with_features,
 )
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import uncached
 
 FILTER_WINDOW = 10_000
@@ -93,6 +93,8 @@ def _is_indexed(db: SqlContext, filter: Filter) -> bool:
     if filter.job_set(db) is not None or filter in (Filter(filter.state), Filter(filter.state, Ending.SUCCEEDED)):
         return True
     indexed = {"job", "queue", "waiting"}
+    if "job" in filter.values:  # the links of the Workflows page
+        indexed |= {"step", "compensation"}
     if filter.state is not State.PENDING or filter.phase is Phase.RETRYING:  # other pending jobs can be millions
         indexed |= {"error", "category", "older_than"}
     return filter.state not in {None, State.SUCCEEDED} and filter.values.keys() <= indexed

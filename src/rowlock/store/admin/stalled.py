@@ -16,10 +16,10 @@ from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.counts import table_of
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import LIMITED, JobVersion
 
 MAX_FOUND = 5

@@ -5,20 +5,33 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.errors import InvalidState
-from rowlock.model.settlement import State
+from rowlock.errors import ArgumentError, InvalidState, NotFound
+from rowlock.model.settlement import DEBOUNCED, State
 from rowlock.store.admin.audit import Action
-from rowlock.store.admin.bulk import Change
+from rowlock.store.admin.bulk import Change, oldest_page
+from rowlock.store.admin.records import Filter
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import Operation, Step
 from rowlock.store.dialects.base import fetch
-from rowlock.store.types import UNPARK, uncached
+from rowlock.store.jobs.transitions import REJOIN, UPDATE
+from rowlock.store.sql_context import database_now
+from rowlock.store.types import uncached
+
+
+def find_one(db: Database, by_key: Filter) -> Operation[int]:
+    """Return the id of the only pending or running job that matches. Raises `NotFound` or `ArgumentError`."""
+    ids, _ = yield Step(lambda conn: oldest_page(conn, db, by_key, (State.PENDING, State.RUNNING), 0, ()))
+    if not ids:
+        raise NotFound("No pending or running job has this key. It may have ended already.")
+    if len(set(ids)) > 1:
+        raise ArgumentError("Several jobs have this key. Pass job= with the name of the one to update.")
+    return ids[0]
 
 
 @dataclass
@@ -30,7 +43,8 @@ class Update(Change):
 
     action: ClassVar[Action] = Action.UPDATE
     done: ClassVar[str] = "updated"
-    states = (State.PENDING,)
+    transitions = (UPDATE,)
+    states = UPDATE.sources
     takes_keys: ClassVar[bool] = False
 
     db: Database
@@ -39,22 +53,18 @@ class Update(Change):
     priority: int | None = None
 
     @override
-    def why_not(self, row: Any) -> str | None:
-        return super().why_not(row) or ("it is ending, so its handler doesn't run again." if row.is_deferred else None)
-
-    @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        ids, dialect = [row.id for row in rows], self.db.dialect
+        ids = [row.id for row in rows]
         if ids:
             now = database_now(conn, self.db)
             run_at = self.run_at if self.delay_ms is None else now + timedelta(milliseconds=self.delay_ms)
             if why := self._refusal(conn, ids[0], run_at, now):
                 raise InvalidState(f"Job {ids[0]} can't be updated, because {why}")
             # As in an enqueue, a time in the past means now. Otherwise the job would seem to have waited since then.
-            new = {"run_at": run_at and dialect.to_db(max(run_at, now)), "priority": self.priority}
+            new = {"run_at": run_at and max(run_at, now), "priority": self.priority}
             values = {name: value for name, value in new.items() if value is not None}
-            assignments = ", ".join([*(f"{name} = :{name}" for name in values), UNPARK])
-            conn.execute(uncached(dialect.update_jobs(assignments, ids, State.PENDING)), values)
+            UPDATE.apply(conn, self.db, ids, **values)
+            REJOIN.apply(conn, self.db, ids)
         return Requeued(ids, {}, {})
 
     def _refusal(self, conn: Connection, id: int, run_at: datetime | None, now: datetime) -> str | None:
@@ -63,11 +73,11 @@ class Update(Change):
         [job] = fetch(
             conn, uncached(f"{dialect.select_jobs('hold, expires_at', [id], 'pending')} {dialect.skip_locked()}")
         )
-        if job.hold is not None:
+        if job.hold in DEBOUNCED:
             return "it is debounced, and the next call would undo the change. Cancel it, or enqueue it again."
         if run_at is None:
             return None
-        if any(feature.explain_wait(conn, id, now) for feature in self.db.features):
+        if job.hold or any(feature.explain_wait(conn, id, now) for feature in self.db.features):
             return "it is waiting in a step, which decides when it runs. You can change only its priority."
         if (expires_at := dialect.from_db(job.expires_at)) is not None and expires_at <= run_at:
             return f"it expires at {expires_at:%Y-%m-%d %H:%M:%S} UTC. Choose an earlier time."

@@ -20,7 +20,7 @@ from sqlalchemy import ColumnElement, Executable, literal, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
-from rowlock.store import direct
+from rowlock.store.connections.driver import direct
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.connector import ConnectorHooks
@@ -64,8 +64,6 @@ class Dialect(ABC):
     """The index hint for queries on pending jobs. It follows the table name."""
     version_hint: ClassVar[str] = ""
     """The index hint of `jobs_of_version`."""
-    version_queue: ClassVar[str] = "queue"
-    """SQL for the queue, in a query on `jobs_of_version`."""
     index_hints: ClassVar[IndexHints] = IndexHints()
     row_locks: ClassVar[bool] = True
     """Whether the database has row locks and SKIP LOCKED."""
@@ -375,7 +373,7 @@ class Dialect(ABC):
         known = [each for each in self.pending_versions(conn).items() if each[0] in source.versions.lease_ms]
         for (version, sample_id), (key, left) in product(known, limits.items()):
             jobs, values = self.jobs_of_version(version, sample_id)
-            statement = claim_queries.candidates_of_version(jobs, self.version_queue, self.scan_now(db), suspects)
+            statement = claim_queries.candidates_of_version(jobs, self.scan_now(db), suspects)
             params = values | claim_queries.parameters(db, source, [key])
             params |= {"after": claim_queries.BEFORE_ALL + 1, "limit": left}
             while page := fetch(conn, statement, params):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import ClassVar
 
 from sqlalchemy.engine import URL, Connection
@@ -57,6 +58,10 @@ class CatalogHooks(ABC):
 
     def savepoint_problem(self, conn: Connection, db: DialectContext) -> str | None:
         """Describe the server and the remedy if it can't safely roll back to a savepoint. Otherwise return None."""
+        return None
+
+    def vacuum_blocker(self, conn: Connection, tables: Sequence[str], min_age: timedelta) -> str | None:
+        """Name what keeps vacuum from removing many dead rows of these tables, if anything does."""
         return None
 
     def lost_migration_race(self, error: BaseException) -> bool:

@@ -140,32 +140,27 @@ def claimed_from(row: Any, source: Source, *, token: str, waited: float, leased_
         waited=waited,
         suspect=row.suspicion,
         leased_at=leased_at,
+        has_steps=row.checkpoint_at is not None,
     )
 
 
 @lru_cache(maxsize=32)
-def candidates_of_version(jobs: str, queue: str, now: str, suspects: Admit) -> TextClause:
+def candidates_of_version(jobs: str, now: str, suspects: Admit) -> TextClause:
     """Like `candidates`, for one wait key, and the `jobs` of one version with a priority greater than `after`."""
     return text(f"""
 SELECT t.priority, t.run_at, t.id, t.job, t.fingerprint, t.wait_key, t.lock_name, t.limit_name,
        t.suspicion, t.run_at <= {now} AS is_due
-  {jobs} AND {queue} = :queue AND t.wait_key = :key0 AND t.priority > :after
+  {jobs} AND t.queue = :queue AND t.wait_key = :key0 AND t.priority > :after
    AND {runnable_or_future(now, suspects=suspects)} AND {NOT_PAUSED}
  ORDER BY t.priority, t.run_at, t.id LIMIT :limit""")
 
 
-CAN_EXPIRE = "state = 'pending' AND expires_at IS NOT NULL"
+# A plain `state` would also fit `rowlock_job_due`. With an empty queue's statistics, PostgreSQL would read all of that.
+CAN_EXPIRE = "('' || state) = 'pending' AND expires_at IS NOT NULL"
 """The condition of the partial index `rowlock_job_expiry`."""
 
-BY_VERSION = "state = 'pending' AND length(job) >= 0"
-"""The condition of the partial index `rowlock_job_version`.
-
-Its second term is always true. Claims omit that term, so a planner with stale statistics can't pick this index for
-them.
-"""
-
-VERSION_QUEUE = "(queue || '')"
-"""The queue in PostgreSQL's `rowlock_job_version`. It keeps the planner from choosing `rowlock_job_due` instead."""
+BY_VERSION = "('' || state) = 'pending' AND length(job) >= 0"
+"""The condition of the partial index `rowlock_job_version`. Its second term only keeps other queries off it."""
 
 VERSIONS = f"""sample(id) AS (
   SELECT (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job >= '' ORDER BY job, fingerprint LIMIT 1)

@@ -114,6 +114,9 @@ class ConnectorHooks(ABC):
     handler_session: ClassVar[str | None] = None
     """The statement that applies the session settings to each handler transaction behind a pooler."""
 
+    def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:  # noqa: B027 - optional
+        """Make a worker's new connection wait at most this long for any lock, also for that of a table."""
+
     def detect_pooler(self, connection: Any, db: DialectContext) -> None:
         """Detect a pooler on a new connection. If there is one, set `db.pooler` and disable prepared statements."""
         raise NotImplementedError

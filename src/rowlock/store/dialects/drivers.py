@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from functools import cache
@@ -15,7 +16,9 @@ from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from rowlock.errors import ConnectionTypeError
-from rowlock.store.borrowed import Borrowed
+from rowlock.store.connections.driver import sockets
+from rowlock.store.connections.driver.borrowed import Borrowed
+from rowlock.store.connections.driver.interrupts import GRACE_S
 
 Rows = tuple[Any, Iterable[Any], int, Any]
 """A cursor's `description`, rows, `rowcount` and `lastrowid`."""
@@ -121,7 +124,7 @@ class _PyMySQL(Driver):
 
     def run(self, *statement: Any) -> Rows:
         usual = import_module(f"{self.package}.converters").conversions
-        decoders = {kind: usual[kind] for kind in (3, 8, 12)}  # INT, BIGINT, DATETIME
+        decoders = {kind: usual[kind] for kind in (1, 2, 3, 8, 12)}  # TINYINT, SMALLINT, INT, BIGINT, DATETIME
         cursor = self.driver_connection.cursor(import_module(f"{self.package}.cursors").Cursor)
         return self._fetch(cursor, *statement, **self._decoding(decoders))
 
@@ -217,13 +220,21 @@ class _Asyncpg(Driver):
         plain = {"ignore_custom_codec": True, "record_class": asyncpg.Record}  # no public method takes the first
         try:
             raw._check_open()  # noqa: SLF001
+            self._is_cancelling = raw._protocol._is_cancelling  # noqa: SLF001
             with raw._stmt_exclusive_section:  # noqa: SLF001
                 columns = await_only(raw._get_statement(sql, None, **plain))._get_attributes()  # noqa: SLF001
             rows, status, _ = await_only(raw._execute(sql, params, 0, None, return_status=True, **plain))  # noqa: SLF001
         except (asyncpg.PostgresError, asyncpg.InterfaceError) as error:
-            wrapped: Any = _engine(self.scheme).dialect.loaded_dbapi.Error(str(error))
+            dbapi: Any = _engine(self.scheme).dialect.loaded_dbapi
+            is_violation = isinstance(error, asyncpg.IntegrityConstraintViolationError)
+            wrapped = (dbapi.IntegrityError if is_violation else dbapi.Error)(str(error))
             wrapped.sqlstate = getattr(error, "sqlstate", None)
             raise wrapped from error
+        except (AttributeError, TypeError) as error:
+            raise ConnectionTypeError(
+                f"Rowlock can't use a plain connection of asyncpg {asyncpg.__version__}, whose private API has changed "
+                f"({error}). Upgrade Rowlock, install an earlier asyncpg, or pass a SQLAlchemy connection."
+            ) from error
         count = status.rpartition(b" ")[2]
         description = [(column.name, column.type.oid) for column in columns]
         return description or None, map(tuple, rows), int(count) if count.isdigit() else -1, None
@@ -231,11 +242,23 @@ class _Asyncpg(Driver):
     def invalidate(self, error: BaseException | None = None) -> None:
         """Fail the caller's transaction, or end Rowlock's. After a close, asyncpg would hide the cancellation."""
         if error is not None:
-            try:
-                with suppress(import_module("asyncpg").PostgresError):
-                    await_only(self.driver_connection.execute("ROLLBACK" if self.autocommit else "SELECT 1 / 0"))
-            except BaseException:  # noqa: BLE001 - the interrupt is raised anyway
-                self.driver_connection.terminate()
+            await_only(self._fail_transaction())
+
+    async def _fail_transaction(self) -> None:
+        # anyio cancels the caller's task again at every await, so the statement needs a task of its own.
+        raw, loop = self.driver_connection, asyncio.get_running_loop()
+        task = loop.create_task(raw.execute("ROLLBACK" if self.autocommit else "SELECT 1 / 0"))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log the error
+        deadline = loop.time() + GRACE_S
+        while not task.done() and loop.time() < deadline:
+            with suppress(asyncio.CancelledError):  # the first one is raised anyway
+                await asyncio.wait([task], timeout=deadline - loop.time())
+        is_unsent = not task.done() and self._is_cancelling()  # asyncpg first awaits the interrupted statement's end
+        while task.cancel():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task])
+        if is_unsent:
+            sockets.shut(raw)  # nothing can commit now, and asyncpg notices it only at the caller's next await
 
 
 _DRIVERS: dict[tuple[str, str], type[Driver]] = {

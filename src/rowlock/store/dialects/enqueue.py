@@ -10,8 +10,9 @@ from typing import Any, ClassVar
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.borrowed import Borrowed
+from rowlock.store.connections.driver.borrowed import Borrowed
 from rowlock.store.types import (
+    HOLDS_KEY,
     DialectContext,
     Found,
     Inserted,
@@ -35,11 +36,11 @@ class EnqueueHooks(ABC):
 
     @abstractmethod
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
-        """Return the pending and running records of these jobs and keys. Reads without a lock."""
+        """Return the jobs with these names that hold these keys. Reads without a lock."""
 
     def find_between(self, conn: Connection, low: str, high: str) -> list[int]:
-        """Return the ids of the pending and running jobs whose key is at least `low`, and less than `high`."""
-        active = "state IN ('pending', 'running') AND key IS NOT NULL"
+        """Return the ids of the active jobs whose key is at least `low`, and less than `high`."""
+        active = f"{HOLDS_KEY} AND key IS NOT NULL"
         statement = text(f"SELECT id FROM rowlock_job WHERE key >= :low AND key < :high AND {active}")
         return list(conn.scalars(statement, {"low": low, "high": high}))
 

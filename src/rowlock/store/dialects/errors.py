@@ -14,6 +14,8 @@ class ErrorsHooks(ABC):
 
     conflicts: ClassVar[frozenset[int | str]]
     lock_timeouts: ClassVar[frozenset[int | str]]
+    idle_timeouts: ClassVar[frozenset[int | str]] = frozenset()
+    """The server has rolled back a silent session's transaction, before it read the statement that failed."""
     shortages: ClassVar[Mapping[int | str | None, str]]
     """The resource that the database has run out of, by error code."""
 

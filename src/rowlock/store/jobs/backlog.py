@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.version_sets import CHECK_EVERY, ensure_stored
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import JobVersion, Source
 
 MIN_BACKLOG = 200
@@ -68,7 +68,7 @@ def due_ranges(
     dialect = db.dialect
     jobs, values = dialect.jobs_of_version(version, sample_id)
     values |= {"until": dialect.to_db(until)}
-    columns = (dialect.version_queue, "wait_key", "priority")
+    columns = ("queue", "wait_key", "priority")
 
     def compared(column: str, operator: str) -> str:
         # Compare with the previous row itself. On SQLite, invalid UTF-8 doesn't round-trip through Python.
@@ -82,7 +82,7 @@ def due_ranges(
     following = [" ".join([*same[:n], compared(column, ">"), order_from(n)]) for n, column in enumerate(columns)]
     steps = [order_from(0)]
     if queue is not None:
-        steps, values = [f"AND {columns[0]} = :queue {order_from(1)}"], values | {"queue": queue}
+        steps, values = [f"AND queue = :queue {order_from(1)}"], values | {"queue": queue}
         del following[0]
     while steps:
         select = f"SELECT id, queue, run_at, run_at <= :until AS is_due {jobs} {steps.pop()} LIMIT 1"

@@ -6,28 +6,24 @@ unfinished attempt is settled, when the job is claimed, or by `apply_cancels` if
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.store.db import SqlContext
+from rowlock.model.steps import Compensation
+from rowlock.model.stop import CancelKind
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, save
-from rowlock.store.jobs import endings
-from rowlock.store.types import RUNNING_TOKEN, MovedJob, uncached
+from rowlock.store.jobs import sagas, transitions
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import RUNNING_TOKEN, MovedJob, as_str, uncached
 
 PAGE = 200
-
-AS_CANCELLED = (
-    "state = 'cancelled', finished_at = {now}, lease_expires_at = NULL,"
-    f" error_category = '{ErrorCategory.CANCELLED}', error_class = NULL, error_summary = NULL"
-)
-"""The SET clause that cancels a job.
-
-Put it after assignments that read `state`, because MySQL applies them in order.
-"""
+log = logging.getLogger("rowlock")
 
 
 class CancelledPage(NamedTuple):
@@ -43,11 +39,15 @@ def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> 
     return set(conn.exec_driver_sql(statement).scalars())  # not `text`, which would cache each list of ids
 
 
-def cancels_of_running(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, bool]:
-    """Return for each id with a cancel request whether the job's work may be undone. Takes no lock."""
-    requested = cancel_requested(conn, db, ids)
-    undone = endings.may_be_undone(conn, db, requested)
-    return {id_: id_ in undone for id_ in requested}
+def cancels_of_running(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, CancelKind]:
+    """Return the jobs that a cancel request stops. Takes no lock."""
+    rows = fetch(conn, uncached(f"SELECT id, forced FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
+    late = sagas.among(conn, db, [row.id for row in rows], [Compensation.PAST_POINT])
+    found = {row.id: CancelKind.FORCED if row.forced else CancelKind.PLAIN for row in rows if row.id not in late}
+    for kind, values in ((CancelKind.IN_SAGA, transitions.SAGA), (CancelKind.FORCED, [Compensation.DROPPED])):
+        plain = [id_ for id_ in found if found[id_] is CancelKind.PLAIN]
+        found |= dict.fromkeys(sagas.in_saga(conn, db, plain, values), kind)
+    return found
 
 
 def any_request(db: SqlContext) -> str:
@@ -67,11 +67,28 @@ def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
         conn.execute(uncached(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
 
 
+def discard_late(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Delete and log the requests that have lost the race against these jobs' points of no return."""
+    if not ids:
+        return
+    with db.transaction(conn):
+        # Check again under the lock, because a forced cancel uses the same request.
+        jobs = f"{db.dialect.select_jobs('id, job, compensation', ids)} {db.dialect.skip_locked()}"
+        late = {row.id: row.job for row in fetch(conn, uncached(jobs)) if row.compensation == Compensation.PAST_POINT}
+        forget(conn, db, discarded := late.keys() & lock_requests(conn, db, ids))
+        for id_ in discarded:
+            log.warning(
+                "%s has passed its point of no return, so the request to cancel it is discarded",
+                job_label(id_, as_str(late[id_]), db.name),
+                extra=job_fields(id_, as_str(late[id_]), db.name, None, is_row=False),
+            )
+
+
 def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> CancelledPage:
     """Apply and delete one page of cancel requests, for jobs that no worker owns. Locked rows are skipped.
 
-    A job that succeeded, or whose handler returned `Dead`, keeps its state. So does one that waits for a
-    person. The others become cancelled, or their end is deferred.
+    A job that succeeded, or whose handler returned `Dead`, keeps its state. So does a saga whose handler may still be
+    running. Other sagas compensate, and the other jobs become cancelled.
     """
     page = fetch(
         conn, uncached(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
@@ -81,8 +98,11 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
     if not ids:
         return CancelledPage([], None)
     # Select the lease check as a column. In the WHERE clause, it could make the optimizer scan all running jobs.
-    statement = f"SELECT id, {_held(db)} AS is_held FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
-    held: dict[int, bool | None] = {row.id: row.is_held for row in fetch(conn, uncached(statement), db.now_params())}
+    rows = fetch(
+        conn, uncached(db.dialect.select_jobs(f"id, compensation, {_held(db)} AS is_held", ids)), db.now_params()
+    )
+    discard_late(conn, db, [row.id for row in rows if row.compensation == Compensation.PAST_POINT])
+    held: dict[int, bool | None] = {row.id: row.is_held for row in rows}
     loose = [id_ for id_ in ids if not held.get(id_)]
     if not loose:
         return CancelledPage([], following)
@@ -95,34 +115,18 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
     if not (ids := lock_requests(conn, db, loose)):
         return []
     # Lock the jobs too, so that they can't be replayed meanwhile.
-    columns = f"id, job, queue, attempt, state, error_category, {RUNNING_TOKEN} AS token, {endings.FACTS}"
+    columns = f"id, job, queue, attempt, state, error_category, {RUNNING_TOKEN} AS token, compensation"
     jobs = f"{db.dialect.select_jobs(columns, ids)} AND NOT {_held(db)} {db.dialect.skip_locked()}"
     rows = fetch(conn, uncached(jobs), db.now_params())
-    stopped = [row for row in rows if not _keeps_state(row)]
-    save(conn, db, [row.id for row in stopped if row.state == State.RUNNING], LOST)
-    deferred = [row.id for row in stopped if row.may_not_end]
-    ending = [row for row in stopped if not row.may_not_end]
-    # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the token
-    # of a settled job, and clear that of a running one (L1).
-    clear = "token = CASE WHEN state = 'running' THEN NULL ELSE token END"
-    if ending:
-        change = f"{clear}, {AS_CANCELLED.format(now=db.dialect.now(db))}"
-        conn.execute(uncached(db.dialect.update_jobs(change, [row.id for row in ending])), db.now_params())
-    if deferred:
-        conn.execute(uncached(db.dialect.update_jobs(f"{clear}, state = 'pending', lease_expires_at = NULL", deferred)))
-        endings.defer(conn, db, deferred, ErrorCategory.CANCELLED)
-    forget(conn, db, {row.id for row in rows} | (set(ids) - there))
+    ending = [row for row in rows if transitions.for_cancel_request(row) is transitions.APPLY_CANCEL]
+    compensating = [row for row in rows if transitions.for_cancel_request(row) is transitions.CANCEL_SAGA]
+    save(conn, db, [row.id for row in ending + compensating if row.state == State.RUNNING], LOST)
+    transitions.APPLY_CANCEL.apply(conn, db, [row.id for row in ending])
+    transitions.CANCEL_SAGA.apply(conn, db, [row.id for row in compensating])
+    forget(conn, db, {row.id for row in rows if row.compensation != Compensation.PAST_POINT} | (set(ids) - there))
     state, category = State.CANCELLED, ErrorCategory.CANCELLED
     return [MovedJob(row.id, row.job, row.queue, row.attempt, state, category, row.token) for row in ending]
 
 
 def _held(db: SqlContext) -> str:
     return f"({db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.scan_now(db)})"
-
-
-def _keeps_state(row: Any) -> bool:
-    if row.state in {State.PENDING, State.RUNNING}:
-        return bool(row.is_deferred)
-    if row.state == State.DEAD and (row.error_category == ErrorCategory.REJECTED or row.is_closed):
-        return True
-    return bool(row.may_not_end) or row.state in {State.SUCCEEDED, State.CANCELLED}

@@ -8,11 +8,11 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects import claim_queries as sql
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.settle import success_update
-from rowlock.store.types import LIMITED, READY, Claimed, ClaimResult, Peek, Source
+from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.store.types import LIMITED, READY, Claimed, ClaimResult, Peek, Source, cached_text
 
 
 def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
@@ -56,3 +56,18 @@ def settle_and_claim(
     source = prepared(conn, db, source)
     update = success_update(db, successes) if successes else None
     return db.dialect.claim(conn, db, source, limit, suspects, update)
+
+
+def held_by_worker(conn: Connection, db: SqlContext, source: Source) -> list[Claimed]:
+    """Return the jobs of the queue that this worker has a lease on, without their arguments. Takes no lock."""
+    statement = f"""
+SELECT id, job, fingerprint, '' AS payload, t.key, priority, run_at, attempt, max_attempts, timeout_ms, headers, token,
+       suspicion, 0 AS cancelled, checkpoint_at, wait_key
+  FROM rowlock_job t {db.dialect.force_index("rowlock_job_expired")}
+ WHERE state = 'running' AND lease_expires_at > {db.dialect.scan_now(db)} AND claimed_by = :worker AND queue = :queue
+ ORDER BY lease_expires_at"""
+    return [
+        sql.claimed_from(row, source, token=row.token, waited=0, leased_at=0)._replace(limited=row.wait_key != READY)
+        for row in conn.execute(cached_text(statement), sql.parameters(db, source) | {"worker": source.claimed_by})
+        if (row.job, row.fingerprint) in source.versions.lease_ms
+    ]

@@ -2,27 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import RowlockError
-from rowlock.model.enqueue_options import Enqueued
+from rowlock.errors import TransactionConflict
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
-from rowlock.store.database import Database
-from rowlock.store.feature import Requests
-from rowlock.store.installation import last_tables_id
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.installation import last_tables_id
+from rowlock.store.connections.operation import On, Operation, Step, check_database
+from rowlock.store.feature import EnqueueWrites, Requests
+from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.insert import Insertion
-from rowlock.store.operation import On, Operation, Step, check_database
 from rowlock.store.payload_schemas import save_for_enqueue
 
+Insertions = dict[Job[Any, Any], Insertion]
+Results = dict[Job[Any, Any], list[Enqueued]]
 
-def enqueue(
-    db: Database, requests: Requests, caller: Connection | None = None
-) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
+
+def enqueue(db: Database, requests: Requests, caller: Connection | None = None) -> Operation[Results]:
     """Insert jobs atomically. With `caller`, use its transaction and don't commit it.
 
     Without a caller, the jobs are committed on return. Raises `EnqueueValueError`, `EnqueueBusy`, the errors of
@@ -38,50 +40,33 @@ def enqueue(
     insertions = _insertions(db, requests)
     several = bool(extra) or len(insertions) > 1
 
-    def before_insert(conn: Connection) -> None:
-        for writes in extra:
-            writes.before_insert(conn)
-
-    def after_insert(conn: Connection) -> None:
-        jobs = [pair for job, each in insertions.items() for pair in zip(requests[job], each.results(), strict=True)]
-        for writes in extra:
-            writes.after_insert(conn, jobs)
-
-    def write_together(conn: Connection) -> None:
-        insertions.update(_insertions(db, requests))  # this may be a second try, after a rollback
+    def write_together(conn: Connection) -> Results:
         with db.transaction(conn):
-            before_insert(conn)
-            for each in insertions.values():
-                each.write_alone(conn)
-            after_insert(conn)
+            return write_in_transaction(conn, db, requests)
 
     first = next(iter(insertions.values()))
     # An autocommit connection can't make several statements atomic, so use Rowlock's own.
     has_more_statements = several or first.windowed or len(next(iter(requests.values()))) > 1
     if caller is None or (has_more_statements and (yield Step(db.dialect.enqueue.is_autocommit))):
-        yield Step(write_together if several else first.write_alone, On.OWN)
+        if several:
+            return (yield Step(write_together, On.OWN))
+        yield Step(first.write_alone, On.OWN)
     else:
-        if extra:
-            yield Step(before_insert)
-        yield from _join_all(db, insertions.values(), caller)
-        if extra:
-            yield Step(after_insert)
+        yield from _join_all(db, requests, insertions, extra, caller)
     return {job: each.results() for job, each in insertions.items()}
 
 
-def write_in_transaction(conn: Connection, db: Database, requests: Requests) -> dict[Job[Any, Any], list[Enqueued]]:
+def write_in_transaction(conn: Connection, db: Database, requests: Requests) -> Results:
     """Insert jobs in an open transaction on Rowlock's own connection. Their payload schemas must be saved."""
     extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
     for writes in extra:
         writes.before_insert(conn)
-    results: dict[Job[Any, Any], list[Enqueued]] = {}
-    for job, insertion in _insertions(db, requests).items():
+    insertions = _insertions(db, requests)
+    for insertion in insertions.values():
         insertion.write_alone(conn)
-        results[job] = insertion.results()
-    jobs = [pair for job, of_job in results.items() for pair in zip(requests[job], of_job, strict=True)]
     for writes in extra:
-        writes.after_insert(conn, jobs)
-    return results
+        writes.after_insert(conn, _with_results(requests, insertions))
+    return {job: each.results() for job, each in insertions.items()}
 
 
 def _check_expiry(db: Database, requests: Requests) -> None:
@@ -91,7 +76,7 @@ def _check_expiry(db: Database, requests: Requests) -> None:
                 request.check_expiry(job.name, db.clock.host_now())
 
 
-def _join_unchecked(db: Database, requests: Requests) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
+def _join_unchecked(db: Database, requests: Requests) -> Operation[Results]:
     """Try an INSERT that checks the caller's database itself, which saves a round trip. Return nothing if it can't."""
     if db.dialect.enqueue.checks_database and len(requests) == 1:
         [(job, of_job)] = requests.items()
@@ -102,20 +87,44 @@ def _join_unchecked(db: Database, requests: Requests) -> Operation[dict[Job[Any,
     return {}
 
 
-def _insertions(db: Database, requests: Requests) -> dict[Job[Any, Any], Insertion]:
+def _insertions(db: Database, requests: Requests) -> Insertions:
     """Return the insertions sorted by job name, so that two enqueues with keys can't deadlock."""
     return {job: Insertion(db, job._insert_policy, requests[job]) for job in sorted(requests, key=attrgetter("name"))}
 
 
-def _join_all(db: Database, insertions: Collection[Insertion], caller: Connection) -> Operation[None]:
+def _join_all(
+    db: Database, requests: Requests, insertions: Insertions, extra: list[EnqueueWrites], caller: Connection
+) -> Operation[None]:
     try:
-        for insertion in insertions:
+        for writes in extra:
+            yield Step(writes.before_insert)
+        for insertion in insertions.values():
             yield from _join(db, insertion, caller)
-    except (RowlockError, DBAPIError) as failure:
-        for insertion in insertions:
-            if insertion.leaves_partial_insert(failure):
+        if db.has_requested_cancels:
+            yield from _refuse_lost_replacement(db, _with_results(requests, insertions))
+        for writes in extra:
+            yield Step(partial(writes.after_insert, jobs=_with_results(requests, insertions)))
+    except Exception:  # the caller may catch the error and commit
+        for insertion in insertions.values():
+            if not caller.invalidated:
                 yield Step(insertion.undo)
         raise
+
+
+def _refuse_lost_replacement(db: Database, jobs: list[tuple[EnqueueRequest, Enqueued]]) -> Operation[None]:
+    """Refuse a duplicate of a job that the caller's transaction has asked to stop. A commit would lose both."""
+    duplicates = [job.id for request, job in jobs if not (job.created or request.debounce_ms)]
+    if duplicates and (stopping := (yield Step(lambda conn: cancel_requested(conn, db, duplicates)))):
+        committed = yield Step(lambda conn: cancel_requested(conn, db, stopping), On.OUTSIDE_SNAPSHOT)
+        if own := stopping - committed:
+            raise TransactionConflict(
+                f"Job {min(own)} can't be replaced, because it is running or being changed, and keeps its key until it "
+                "has stopped. Roll back to undo your cancel, and run the whole transaction again later."
+            )
+
+
+def _with_results(requests: Requests, insertions: Insertions) -> list[tuple[EnqueueRequest, Enqueued]]:
+    return [pair for job, each in insertions.items() for pair in zip(requests[job], each.results(), strict=True)]
 
 
 def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:

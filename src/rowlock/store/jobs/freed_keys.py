@@ -1,4 +1,4 @@
-"""Track the jobs cancelled in a caller's open transaction, so that the transaction can reuse their keys.
+"""Track the jobs cancelled or purged in a caller's open transaction, so that the transaction can reuse their keys.
 
 On MySQL and MariaDB, keys are looked up on another connection. There, such a record is still pending until the caller
 commits, and would count as a duplicate.
@@ -6,42 +6,35 @@ commits, and would count as a duplicate.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Collection
-from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import SqlContext
+from rowlock.store.connections.driver.borrowed import Borrowed
 from rowlock.store.dialects.base import fetch
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
-_FREED = "rowlock_freed"
+_ids: WeakKeyDictionary[object, set[int]] = WeakKeyDictionary()
 
 
-class _Freed(NamedTuple):
-    transaction: weakref.ref[object]
-    ids: set[int]
+def _scope(conn: Connection) -> object:
+    """Return the transaction, or else the driver's connection, whose owner ends transactions without telling us."""
+    pooled: object = conn.connection
+    return pooled.driver_connection if isinstance(pooled, Borrowed) else conn.get_transaction() or conn
 
 
 def remember(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
-    """Remember that this connection's transaction cancelled these jobs."""
-    transaction = conn.get_transaction()
-    if not db.dialect.enqueue.checks_keys_on_own_connection or transaction is None or db.in_transaction(conn):
-        return
-    seen: _Freed | None = conn.info.get(_FREED)
-    if seen is None or seen.transaction() is not transaction:
-        seen = conn.info[_FREED] = _Freed(weakref.ref(transaction), set())
-    seen.ids.update(ids)
+    """Remember that this connection's transaction cancelled or purged these jobs."""
+    if db.dialect.enqueue.checks_keys_on_own_connection and not db.in_transaction(conn):
+        _ids.setdefault(_scope(conn), set()).update(ids)
 
 
 def freed(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
-    """Return the ids that the connection's open transaction has cancelled and not rolled back."""
-    seen: _Freed | None = conn.info.get(_FREED)
-    if seen is None or seen.transaction() is not conn.get_transaction():
-        return set()
-    own = seen.ids.intersection(ids)
+    """Return the ids that the connection's open transaction has cancelled or purged, and not rolled back."""
+    own = _ids.get(_scope(conn), set[int]()).intersection(ids)
     if not own:
         return own
-    statement = f"SELECT id FROM rowlock_job WHERE id {db.dialect.in_ids(sorted(own))} AND state = 'cancelled'"
-    return {row.id for row in fetch(conn, uncached(statement))}
+    statement = f"SELECT id FROM rowlock_job WHERE id {db.dialect.in_ids(sorted(own))} AND state <> 'cancelled'"
+    return own - {row.id for row in fetch(conn, uncached(statement))}

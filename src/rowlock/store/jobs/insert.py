@@ -15,7 +15,7 @@ from typing import Any, cast
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy, RowlockError
+from rowlock.errors import EnqueueBusy
 from rowlock.model.batched import batched
 from rowlock.model.durations import MAX_DELAY, whole_ms
 from rowlock.model.enqueue_options import EARLIEST, NO_ID, Enqueued, EnqueueRequest
@@ -23,8 +23,8 @@ from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, Ins
 from rowlock.model.settlement import State
 from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.jobs.freed_keys import freed
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import KeyedJob, NewJob
 
 CHUNK = 1_000
@@ -74,7 +74,7 @@ class Insertion:
         self._db = db
         self._job = job
         self._deadline = time.monotonic() + db.wait_ms / 1000
-        prefix = secrets.token_hex(12)
+        self._prefix = secrets.token_hex(12)
         self._rows = [
             NewJob(
                 job=job.name,
@@ -88,7 +88,7 @@ class Insertion:
                 max_attempts=job.max_attempts,
                 timeout_ms=each.timeout_ms or job.timeout_ms,
                 headers=each.headers,
-                nonce=f"{prefix}{number:08x}",
+                nonce=f"{self._prefix}{number:08x}",
                 exact=exact,
                 lock_name=each.lock,
                 limit_name=each.limit,
@@ -300,10 +300,6 @@ class Insertion:
         for job in again:
             self._found[job.key] = (job.id, State(job.state))
 
-    def leaves_partial_insert(self, error: Exception) -> bool:
-        """Return whether a call that ends with this error leaves records behind in the caller's transaction."""
-        return bool(self._ids) and (isinstance(error, RowlockError) or self._db.dialect.errors.is_lock_timeout(error))
-
     def undo(self, conn: Connection) -> None:
         """Delete the jobs that this call inserted in the caller's transaction."""
         try:
@@ -313,8 +309,9 @@ class Insertion:
 
     def _delete(self, conn: Connection, ids: Sequence[int]) -> None:
         for part in batched(ids, CHUNK):
-            in_ids = self._db.dialect.in_ids(part)
-            conn.exec_driver_sql(f"DELETE FROM rowlock_job WHERE id {in_ids}")
+            # Check the nonce, because SQLite reuses the ids if an error has rolled the transaction back.
+            ours = f"id {self._db.dialect.in_ids(part)} AND SUBSTR(nonce, 1, {len(self._prefix)}) = '{self._prefix}'"
+            conn.exec_driver_sql(f"DELETE FROM rowlock_job WHERE {ours}")
 
     def _raise_after_deadline(self) -> None:
         if self._keyed and time.monotonic() >= self._deadline:

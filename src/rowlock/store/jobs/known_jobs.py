@@ -19,10 +19,11 @@ from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.validation import counted
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.backlog import DueRange, due_ranges
 from rowlock.store.probes import Probe
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import ByVersion, JobVersion, MovedJob, uncached
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
@@ -114,7 +115,7 @@ def left_behind(
     for version, sample_id in found.items():
         if version in waiting:
             jobs, values = db.dialect.jobs_of_version(version, sample_id)
-            some = f"SELECT 1 {jobs} ORDER BY {db.dialect.version_queue} LIMIT {MAX_COUNTED}"
+            some = f"SELECT 1 {jobs} ORDER BY queue LIMIT {MAX_COUNTED}"
             counts[version.job] += fetch(conn, text(f"SELECT count(*) AS n FROM ({some}) AS counted"), values)[0].n
     return {job: _sentence(job, count, own=job in own) for job, count in counts.items()}
 
@@ -169,13 +170,7 @@ def _block(
     with db.transaction(conn):
         oldest = f"SELECT id, queue, attempt {due.sql} LIMIT {limit} {db.dialect.skip_locked()}"
         rows = fetch(conn, uncached(oldest), due.values)
-        if not rows:
-            return []
-        change = (
-            f"state = 'blocked', error_category = '{category}',"
-            f" error_class = NULL, error_summary = NULL, finished_at = {db.dialect.now(db)}"
-        )
-        conn.execute(uncached(db.dialect.update_jobs(change, [row.id for row in rows], "pending")), db.now_params())
+        transitions.BLOCK.apply(conn, db, [row.id for row in rows], error_category=category.value)
     return [MovedJob(row.id, version.job, row.queue, row.attempt, State.BLOCKED, category) for row in rows]
 
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
+
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.store.db import SqlContext
+from rowlock.store.driver_errors import is_outage
 from rowlock.store.jobs import limited
-from rowlock.store.jobs.claim import claim, peek
+from rowlock.store.jobs.claim import claim, held_by_worker, peek
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.probes import Probe
-from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Peek, Source
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import Claimed, ClaimTicket, Peek, Source
 
 WAIT_LIST_POLL_S = 5.0
 """How often to poll for wait lists while none is known. A worker that parks a job sees the wait list at once."""
@@ -37,6 +41,11 @@ class JobLeases:
         """Claim from `source` from now on, because the worker has learned more job versions."""
         self.source = source
 
+    @property
+    def lease_range_s(self) -> tuple[float, float]:
+        """The shortest and the longest lease of the jobs."""
+        return self.source.versions.lease_range_s
+
     def probe(self, db: SqlContext) -> Probe:
         """Return the queries for the time at which a job is due, or a wait list opens."""
         return Probe((*db.dialect.next_run_at(db), limited.NEXT_WAIT_LIST), {"queue": self.source.queue})
@@ -54,14 +63,24 @@ class JobLeases:
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due jobs, and of those whose last attempt crashed only `skip.suspects`."""
+        ticket = skip.ticket or ClaimTicket()
+        source = replace(self.source, ticket=ticket)
         if not skip.limited:
-            return claim(conn, db, self.source, limit, skip.suspects)
+            return claim(conn, db, source, limit, skip.suspects)
         db.resume_wait_list_polls(self.source.queue)
-        records = limited.claim(conn, db, self.source, limit, skip.suspects)
+        ticket.is_limited = True
+        records = limited.claim(conn, db, source, limit, skip.suspects)
+        ticket.is_limited = False
         suspects = skip.suspects.after(record.suspect for record in records)
         try:
-            return records + claim(conn, db, self.source, limit - len(records), suspects)
-        except DBAPIError:
+            return records + claim(conn, db, source, limit - len(records), suspects)
+        except DBAPIError as error:
             if not records or db.in_transaction(conn):
                 raise
+            ticket.is_partial = is_outage(db, error)
             return records  # these jobs are already claimed, so they must run despite the error
+
+    def find_claimed(self, conn: Connection, db: SqlContext, tickets: Sequence[ClaimTicket]) -> list[list[Claimed]]:
+        """Return the jobs that each of these claims holds."""
+        held = held_by_worker(conn, db, self.source)
+        return [[record for record in held if record.token.startswith(each.nonce)] for each in tickets]

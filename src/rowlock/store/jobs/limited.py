@@ -16,11 +16,12 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.suspects import Admit
-from rowlock.store import direct, schema
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store import schema
+from rowlock.store.connections.driver import direct
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, cached_text, claim_order
 
 SKIP_LOCK_S = 5.0

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import IntegrityError
 
 from rowlock.model.batched import batched
-from rowlock.store.db import SqlContext
-from rowlock.store.types import FencedUpdate, LeaseRef, Renewal, uncached
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.transitions import RECLAIM
+from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.store.types import Claimed, FencedUpdate, LeaseRef, Renewal, uncached
 
 
 def renew(conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renewal:
@@ -28,6 +32,23 @@ def renew(conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renew
 def renew_one(conn: Connection, db: SqlContext, lease: LeaseRef) -> bool:
     """Renew one lease, waiting for the row lock. Return False if the lease is lost by then."""
     return bool(db.dialect.fenced_update(conn, db, FencedUpdate(_extend(db), [lease._asdict()]), wait=True))
+
+
+def reclaim(conn: Connection, db: SqlContext, record: Claimed, worker: str) -> bool | None:
+    """Claim a job again for an attempt that has outlasted its lease. Return False if that is too late.
+
+    Return None if the row is locked. Waiting for it would hold up the renewals of other jobs.
+    """
+    job = db.dialect.select_jobs("id", [record.id])
+    owner = {"attempt": record.attempt, "token": record.token, "claimed_by": worker}
+    try:
+        with db.transaction(conn):
+            if not fetch(conn, uncached(f"{job} {db.dialect.skip_locked()}")):
+                return None if fetch(conn, uncached(job)) else False
+            until = database_now(conn, db) + timedelta(milliseconds=record.lease_ms)
+            return RECLAIM.apply(conn, db, [record.id], lease_expires_at=until, **owner) > 0
+    except IntegrityError:  # another job has taken the dead job's key
+        return False
 
 
 def verify_holds(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:

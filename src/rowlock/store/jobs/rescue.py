@@ -12,12 +12,12 @@ from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.suspects import Suspicion, suspicion
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, lost_before, save
-from rowlock.store.jobs import endings
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import any_request
 from rowlock.store.probes import Probe
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import RUNNING_TOKEN, MovedJob, uncached
 from rowlock.store.workers import write_end
 
@@ -48,8 +48,10 @@ def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool 
             dead = [row for row in rows if row.attempt >= row.max_attempts]
             groups = _by_suspicion(conn, back) if crashed else {Suspicion.NONE: back}
             save(conn, db, [row.id for row in rows], LOST)  # before the token is cleared
-            moved = [job for level, some in groups.items() for job in _move(conn, db, some, State.PENDING, None, level)]
-            moved += _give_up(conn, db, dead)
+            for level, some in groups.items():
+                transitions.RESCUE.apply(conn, db, [row.id for row in some], suspicion=level.value)
+            moved = [MovedJob(row.id, row.job, row.queue, row.attempt, State.PENDING, None, row.token) for row in back]
+            moved += _end(conn, db, dead, transitions.EXHAUST, ErrorCategory.ATTEMPTS_EXHAUSTED)
         if moved:
             return moved
     return []
@@ -67,12 +69,13 @@ def _by_suspicion(conn: Connection, rows: list[Any]) -> dict[Suspicion, list[Any
 
 def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:
     """End the leases of workers that are certainly dead, so that `rescue` finds their records at once."""
-    write_end(conn, db, workers)
     c = schema.job.c
     held = (text("state = 'running'"), c.claimed_by.in_(workers))  # a literal, for the index
     # Select the ids first, or MySQL would lock every running job. The UPDATE rechecks the owner.
-    if ids := [row.id for row in fetch(conn, select(c.id).where(*held))]:
-        conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
+    rows = fetch(conn, select(c.id, c.claimed_by).where(*held))
+    for worker in workers:
+        transitions.END_LEASE.apply(conn, db, [row.id for row in rows if row.claimed_by == worker], claimed_by=worker)
+    write_end(conn, db, workers)  # last, so that the next worker tries again if this one is interrupted
 
 
 def end_of_exhausted(max_attempts: int) -> State:
@@ -86,9 +89,10 @@ def fail_exhausted(conn: Connection, db: SqlContext, limit: int = 200) -> list[M
         with db.transaction(conn):
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
             invalid = [row for row in rows if end_of_exhausted(row.max_attempts) is State.BLOCKED]
+            invalid = [row for row in invalid if transitions.BLOCK.allows(row)]
             dead = [row for row in rows if row not in invalid]
-            moved = _move(conn, db, invalid, State.BLOCKED, ErrorCategory.INVALID_POLICY)
-            moved += _give_up(conn, db, dead)
+            moved = _end(conn, db, invalid, transitions.BLOCK, ErrorCategory.INVALID_POLICY)
+            moved += _end(conn, db, dead, transitions.EXHAUST, ErrorCategory.ATTEMPTS_EXHAUSTED)
         if moved:
             return moved
     return []
@@ -107,33 +111,17 @@ def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iter
 
 
 def _lock(conn: Connection, db: SqlContext, ids: list[int], condition: str) -> list[Any]:
-    jobs = db.dialect.select_jobs(f"id, job, queue, attempt, max_attempts, {RUNNING_TOKEN} AS token", ids)
+    jobs = db.dialect.select_jobs(
+        f"id, job, queue, state, compensation, attempt, max_attempts, {RUNNING_TOKEN} AS token", ids
+    )
     statement = uncached(f"{jobs} AND {condition} {db.dialect.skip_locked()}")
     return list(conn.execute(statement, db.now_params()).all())
 
 
-def _give_up(conn: Connection, db: SqlContext, rows: list[Any]) -> list[MovedJob]:
-    """Mark locked jobs without attempts left as dead, or defer their end."""
-    owing = endings.may_not_end(conn, db, [row.id for row in rows])
-    moved = _move(conn, db, [row for row in rows if row.id in owing], State.PENDING, None)
-    endings.defer(conn, db, owing, ErrorCategory.ATTEMPTS_EXHAUSTED)
-    dead = [row for row in rows if row.id not in owing]
-    return moved + _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
-
-
-def _move(
-    conn: Connection,
-    db: SqlContext,
-    rows: list[Any],
-    state: State,
-    category: ErrorCategory | None,
-    level: Suspicion = Suspicion.NONE,
+def _end(
+    conn: Connection, db: SqlContext, rows: list[Any], end: transitions.Transition, category: ErrorCategory
 ) -> list[MovedJob]:
-    """Change the state of rows that this transaction has locked."""
-    if not rows:
-        return []
-    ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
-    change = f"state = '{state}', lease_expires_at = NULL, token = NULL, suspicion = {level.value}{ended}"
-    statement = uncached(db.dialect.update_jobs(change, [row.id for row in rows], "pending", "running"))
-    conn.execute(statement, db.now_params())
-    return [MovedJob(row.id, row.job, row.queue, row.attempt, state, category, row.token) for row in rows]
+    """End locked jobs. A saga among them waits for a person, because nobody has decided to compensate it."""
+    assert end.target is not None
+    end.apply(conn, db, [row.id for row in rows], error_category=category.value)
+    return [MovedJob(row.id, row.job, row.queue, row.attempt, end.target, category, row.token) for row in rows]

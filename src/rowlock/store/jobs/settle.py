@@ -16,15 +16,16 @@ import msgspec
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.model.settlement import ErrorCategory, Settlement, State, success
-from rowlock.store import attachments, schema
-from rowlock.store.db import SqlContext
+from rowlock.model.settlement import ErrorCategory, Hold, Settlement, State, success
+from rowlock.model.steps import Compensation
+from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled
 from rowlock.store.feature import Attached
-from rowlock.store.jobs import endings
-from rowlock.store.jobs.cancel_requests import cancel_requested
+from rowlock.store.jobs import sagas, transitions
+from rowlock.store.jobs.cancel_requests import cancel_requested, discard_late
 from rowlock.store.jobs.renew import valid_leases
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import FencedUpdate, SettleResult, uncached
 
 
@@ -36,21 +37,30 @@ def settle(
     Set `repeated` when retrying after a lost response. A job that has this token but is no longer running then counts
     as settled by the earlier try.
     """
-    cancelled, deferred, written = set[int](), dict[int, bool](), settlements
+    cancelled, instead, written = set[int](), dict[int, SettleResult](), settlements
     # Cancel requests only affect unfinished work, so skip the queries if every attempt succeeded.
     if unfinished := [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]:
         asked = _cancelled(conn, db, [s.id for s in unfinished if not _is_decided(s)])
-        owing = endings.may_not_end(conn, db, [s.id for s in unfinished if s.id in asked or s.gives_up])
-        written = [_final(s, is_asked=s.id in asked, may_end=s.id not in owing) for s in settlements]
-        cancelled = {s.id for s in written if s.id in asked and s.state is State.CANCELLED}
-        deferred = {s.id: _defer(conn, db, s, wait=wait) for s in written if s.id in owing and not s.abandoned}
-        written = [s for s in written if s.id not in deferred]
+        saga = sagas.among(conn, db, [s.id for s in unfinished if s.id in asked or s.gives_up or s.abandoned])
+        discard_late(conn, db, [id_ for id_, value in saga.items() if value == Compensation.PAST_POINT])
+        written = list[Settlement]()
+        for given in settlements:
+            s = _final(given, saga.get(given.id), is_asked=given.id in asked)
+            if s.gives_up and saga.get(s.id) == Compensation.OUTSTANDING:
+                if _compensate(conn, db, s, wait=wait):
+                    instead[s.id] = SettleResult.COMPENSATING
+                continue
+            written.append(s)
+            if s.id in asked and s.state is State.CANCELLED:
+                cancelled.add(s.id)
+            elif given.state is State.CANCELLED and s.state is State.PENDING:
+                instead[s.id] = SettleResult.REQUEUED
     done = _write(conn, db, written, wait=wait)
-    if len(done) == len(settlements) and not cancelled:
+    if len(done) == len(settlements) and not cancelled and not instead:
         return [SettleResult.SETTLED] * len(settlements)
-    done |= {id_ for id_, is_held in deferred.items() if is_held}
-    results = _explain(conn, db, settlements, done, cancelled, repeated=repeated)
-    return [SettleResult.DEFERRED if deferred.get(s.id) else each for s, each in zip(settlements, results, strict=True)]
+    done |= {id_ for id_, result in instead.items() if result is SettleResult.COMPENSATING}
+    results = zip(settlements, _explain(conn, db, settlements, done, cancelled, repeated=repeated), strict=True)
+    return [instead.get(s.id, each) if each is SettleResult.SETTLED else each for s, each in results]
 
 
 def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
@@ -77,21 +87,24 @@ def _is_decided(settlement: Settlement) -> bool:
     return settlement.state is State.CANCELLED or settlement.category == ErrorCategory.REJECTED
 
 
-def _final(s: Settlement, *, is_asked: bool, may_end: bool) -> Settlement:
-    """Return the settlement to write, given whether the job has a cancel request."""
-    if s.abandoned and not may_end:  # nothing may be undone beside the handler, so a person has to decide
-        dead = Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.TIMED_OUT, abandoned=True)
-        return dead if s.state is State.CANCELLED else s
-    if not is_asked or (s.state is State.SUCCEEDED and may_end):
+def _final(s: Settlement, saga: str | None, *, is_asked: bool) -> Settlement:
+    """Return the settlement to write, given the `compensation` of a saga, and whether the job has a cancel request."""
+    if saga and s.abandoned:  # nothing compensates beside the handler, so a person has to decide
+        dead = Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.ABANDONED, summary=s.summary)
+        return dead if s.state in {State.DEAD, State.CANCELLED} else s
+    if saga == Compensation.PAST_POINT:  # the cancel has lost the race, but may have stopped the attempt
+        requeued = Settlement(s.id, s.token, State.PENDING, "interrupted", refund=True)
+        return requeued if s.state is State.CANCELLED else s
+    if not is_asked or (s.state is State.SUCCEEDED and not saga):
         return s
     return Settlement(s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=ErrorCategory.CANCELLED)
 
 
-def _defer(conn: Connection, db: SqlContext, ending: Settlement, *, wait: bool) -> bool:
-    """Write a settlement, but defer the job's end. Return whether the job was still held."""
+def _compensate(conn: Connection, db: SqlContext, ending: Settlement, *, wait: bool) -> bool:
+    """Write a saga's settlement, and begin its compensations. Return whether the job was still held."""
     with db.transaction(conn):
         if is_held := bool(_write(conn, db, [msgspec.structs.replace(ending, state=State.PENDING)], wait=wait)):
-            endings.defer(conn, db, [ending.id])
+            transitions.COMPENSATE.apply(conn, db, [ending.id])
     return is_held
 
 
@@ -136,14 +149,12 @@ def _pass_on_error(conn: Connection, db: SqlContext, failed: Settlement, job: st
 
     A request to cancel the failed job goes to that job, too.
     """
-    c = schema.job.c
-    error = {"error_category": failed.category, "error_class": failed.error_class, "error_summary": failed.summary}
+    error = {"error_category": str(failed.category), "error_class": failed.error_class, "error_summary": failed.summary}
     for retry in db.dialect.enqueue.find_active(conn, [job], [key]):
         if cancel_requested(conn, db, [failed.id]):
             db.dialect.note_cancels(conn, db, [retry.id], None)
         if retry.state == State.PENDING:
-            is_waiting = uncached(db.dialect.is_still(State.PENDING))
-            conn.execute(schema.job.update().where(c.id == retry.id, is_waiting, c.attempt == 0).values(error))
+            transitions.INHERIT_ERROR.apply(conn, db, [retry.id], **error)
 
 
 def _values(db: SqlContext, settlement: Settlement) -> dict[str, Any]:
@@ -170,6 +181,7 @@ class _Kind(NamedTuple):
     stores_error: bool
     at: bool
     delay: bool
+    hold: Hold | None
     has_attachment: bool
     drops_arguments: bool
 
@@ -189,6 +201,7 @@ def _kind(settlement: Settlement) -> _Kind:
         s.outcome not in {"succeeded", "drop", "snooze", "interrupted"},  # the last two keep the previous error
         s.at is not None,
         s.delay_ms is not None,
+        s.hold,
         s.attachment is not None,
         s.drops_arguments,
     )
@@ -208,11 +221,13 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
     if kind.drops_arguments:
         parts.append("payload = ''")
     if kind.state is State.SUCCEEDED:
-        parts.append(endings.ON_SUCCESS)
+        parts.append("compensation = NULL")
     if kind.refund:
         parts.append(_refund(kind))
     if kind.state is not State.PENDING:
         parts.append("finished_at = {now}")
+    elif kind.hold:
+        parts.append(transitions.held_for(kind.hold))
     elif kind.at:
         parts.append("run_at = CASE WHEN {at} > {now} THEN {at} ELSE {now} END")
     elif kind.delay:
@@ -245,8 +260,8 @@ def _explain(
     results: list[SettleResult] = []
     for settlement in settlements:
         id_ = settlement.id
-        if id_ in own and own[id_].is_deferred:
-            results.append(SettleResult.DEFERRED)
+        if id_ in own and own[id_].hold == Hold.COMPENSATION:
+            results.append(SettleResult.COMPENSATING)
         elif id_ in done or id_ in own:
             turned = id_ in cancelled if id_ in done else own[id_].state == State.CANCELLED
             results.append(SettleResult.CANCELLED if turned and not _is_decided(settlement) else SettleResult.SETTLED)
@@ -261,7 +276,7 @@ def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int
         return {}
     tokens = dict(pairs)
     statement = uncached(
-        f"SELECT id, token, state, {endings.FACTS} FROM rowlock_job"
+        f"SELECT id, token, state, hold FROM rowlock_job"
         f" WHERE id {db.dialect.in_ids(list(tokens))} AND state <> 'running'"
     )
     return {row.id: row for row in conn.execute(statement) if tokens[row.id] == row.token}

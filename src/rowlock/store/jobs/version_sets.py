@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.store import schema
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import VersionSet, as_str
 
 CHECK_EVERY = timedelta(seconds=10)

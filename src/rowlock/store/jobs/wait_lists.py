@@ -21,12 +21,14 @@ from sqlalchemy import func, literal, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.store import direct, schema
-from rowlock.store.db import SqlContext, database_now
+from rowlock.store import schema
+from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.capacity import NEVER, Capacity
 from rowlock.store.row_format import RowFormat
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source, cached_text, uncached
 
 MAX_LISTS = 64
@@ -171,7 +173,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
             lock = f"{dialect.select_jobs('id', part, 'pending')} {dialect.skip_locked()}"
             if held := [row.id for row in fetch(conn, uncached(lock))]:
                 keys = " ".join(f"WHEN {id_} THEN '{lists[id_].wait_key}'" for id_ in held)
-                conn.execute(uncached(dialect.update_jobs(f"wait_key = CASE id {keys} END", held)))
+                transitions.PARK._replace(sets=f"wait_key = CASE id {keys} END").apply(conn, self._db, held)
                 skipped.difference_update(held)
         return skipped
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy import Connection, select, text
 
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 COMPATIBLE, BREAKING = "migration:", "breaking:"
 """Prefixes of the migration rows. They tell an older Rowlock whether it can still use the database."""

@@ -16,10 +16,10 @@ from sqlalchemy import Column, Connection, inspect, text
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.dialects.online_ddl import MAX_WAIT_S
 from rowlock.store.migrations import meta
+from rowlock.store.sql_context import SqlContext
 
 
 @dataclass

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy import Connection, func, select
 
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 _MAX_VALID_ID = 2**62
 """Higher ids are ignored. They come from a damaged row, and would use up the sequence."""

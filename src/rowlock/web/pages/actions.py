@@ -19,26 +19,17 @@ from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import with_stop
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import JobRecord, matching
+from rowlock.web.buttons import allowed, condition, offered
 from rowlock.web.id_list import MAX_IDS, pack, size, split, unpack
 from rowlock.web.page import PageContext
 from rowlock.web.pages.confirmation import left_out
 from rowlock.web.pages.parameters import job_filter, whole_number
-from rowlock.web.sagas import CONDITIONS, allowed
 from rowlock.web.words import job_count
 
 MAX_CHANGED = 10_000
 """The maximum number of jobs that one request changes. A larger purge continues with further requests."""
 MAX_DRY_RUN = 1_000
 """Up to this many jobs, a preview uses an exact dry run. For more, that would be too slow."""
-_OFFERED = {
-    State.PENDING: ("run_now", "cancel"),
-    State.SUCCEEDED: ("rerun",),
-    State.CANCELLED: ("replay",),
-    State.RUNNING: ("cancel",),
-    State.DEAD: ("replay", "compensate", "purge"),
-    State.BLOCKED: ("replay_runnable", "replay", "compensate", "purge"),
-}
-"""The actions for jobs in each state, the most common first."""
 DONE = {
     "replay": "replayed",
     "replay_runnable": "will run",
@@ -52,8 +43,8 @@ DONE = {
 
 def actions_for(state: State | None, phase: State | Phase | Ending | None, *records: JobRecord) -> list[str]:
     """Return the actions to offer for these jobs, which are in this state and phase."""
-    offered = () if state is None or phase is Ending.RETRIED else _OFFERED[state]
-    return allowed([each for each in offered if not (phase is Phase.DUE and each == "run_now")], *records)
+    actions = () if state is None or phase is Ending.RETRIED else offered(state)
+    return allowed([each for each in actions if not (phase is Phase.DUE and each == "run_now")], *records)
 
 
 def _action(page: PageContext) -> str:
@@ -73,13 +64,14 @@ def preview(page: PageContext) -> Response:
     max_jobs = MAX_IDS if action == "purge" else MAX_CHANGED
     found: dict[str, list[int]] = {}
 
-    def add(name: str) -> int:
+    def add(name: str) -> BulkResult:
         if (limit := max_jobs + 1 - size(found)) <= 0:
-            return 0
-        found[name], conflicts = _changeable(page, name, action, chosen.get(name), filter, limit)
-        return conflicts
+            return BulkResult(0, 0)
+        planned = _changeable(page, name, action, chosen.get(name), filter, limit)
+        found[name] = list(planned.ids)
+        return planned
 
-    conflicts = sum(page.scope.each(add, chosen or None).values())
+    skipped = sum_results(page.scope.each(add, chosen or None))
     previewed, _ = split(found, max_jobs)
     cancelled = {page.scope.databases[name]: ids for name, ids in previewed.items() if action == "cancel"}
     return page.render(
@@ -91,24 +83,29 @@ def preview(page: PageContext) -> Response:
         schemas={name: len(ids) for name, ids in previewed.items()},
         filter=filter,
         count=size(found),
-        conflicts=conflicts,
+        skipped=skipped,
         max_jobs=max_jobs,
     )
 
 
 def _changeable(
     page: PageContext, database: str, action: str, ids: list[int] | None, filter: JobFilter, limit: int
-) -> tuple[list[int], int]:
-    """Return the oldest `limit` jobs that an action would change in one database, and the number of conflicts."""
+) -> BulkResult:
+    """Return the oldest `limit` jobs that an action would change in one database, and how many it would skip."""
     wanted = checked_filter(**filter)
     # For these two actions, the state alone doesn't say whether a job can be changed.
     is_selective = action == "replay_runnable" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
-    if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
-        ids = page.scope.databases[database].run(matching, wanted, wanted.state, limit, CONDITIONS.get(action, "1 = 1"))
-        if not ids or len(ids) > MAX_DRY_RUN:
-            return ids, 0
-    dry: BulkResult = _method(page, action)(ids=ids, dry_run=True, limit=limit, database=database, **filter)
-    return list(dry.ids), dry.conflicts
+    if not ids and wanted.state is not None and action in offered(wanted.state) and not is_selective:
+        ids = page.scope.databases[database].run(matching, wanted, wanted.state, limit, condition(action))
+        if len(ids) > MAX_DRY_RUN:
+            return BulkResult(len(ids), 0, ids=tuple(ids))
+        if action in {"cancel", "compensate"}:  # let the dry run count those that it refuses
+            ids += page.scope.databases[database].run(
+                matching, wanted, wanted.state, limit, "compensation = 'past_point'"
+            )
+        if not ids:
+            return BulkResult(0, 0)
+    return _method(page, action)(ids=ids, dry_run=True, limit=limit, database=database, **filter)
 
 
 def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[int]]) -> Response:
@@ -117,7 +114,7 @@ def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[
     changed, skipped = (whole_number(page.param(name)) or 0 for name in ("changed", "skipped"))
     ids, rest = split({page.checked_schema(name): own for name, own in previewed.items()}, MAX_CHANGED)
     results: dict[str, BulkResult] = page.scope.each(
-        lambda name: method(ids=ids[name], by=page.by, database=name, **filter), ids
+        lambda name: method(ids=ids[name], by=page.by, detached=True, database=name, **filter), ids
     )
     done, tried = sum_results(results), size({name: ids[name] for name in results})
     changed += done.count
@@ -159,7 +156,7 @@ def change(page: PageContext) -> Response:
         raise HTTPException(400, "Choose one job, or open the preview first.")
     [(database, [id])] = ids.items()
     try:
-        done = _method(page, action)(id, by=page.by, database=database)
+        done = _method(page, action)(id, by=page.by, detached=True, database=database)
     except KeyTaken:
         message = _describe(action, BulkResult(0, 1))
     except (InvalidState, NotFound) as error:

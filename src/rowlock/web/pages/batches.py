@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store
 from rowlock.features.batches.problems import problems
-from rowlock.store.db import in_snapshot
+from rowlock.store.sql_context import in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.jobs import job_rows
 from rowlock.web.pages.parameters import PAGE, whole_number

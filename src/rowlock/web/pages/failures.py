@@ -21,5 +21,5 @@ def failures(page: PageContext) -> Response:
         retrying=[each for each in groups if each.state is State.PENDING],
         ended=ended,
         tables=[each for each in tables if each.dead or each.pending.retrying or each.unreadable],
-        badge=sum(each.count for each in ended) + sum(each.dead for each in tables),
+        badge=sum(each.count - each.compensated for each in ended) + sum(each.dead for each in tables),
     )

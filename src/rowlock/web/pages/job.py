@@ -19,19 +19,20 @@ from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
-from rowlock.model.steps import declared_signals, run_number
+from rowlock.model.steps import CONTINUED_HEADER, declared_signals, run_number
 from rowlock.model.validation import with_stop
 from rowlock.store.admin import audit
 from rowlock.store.admin.explain import Reason
 from rowlock.store.admin.records import JobRecord, phase_of
-from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.feature import needed
+from rowlock.store.jobs.transitions import REPLAY
+from rowlock.store.sql_context import database_now
+from rowlock.web.buttons import allowed
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import whole_number
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
-from rowlock.web.sagas import allowed
 from rowlock.web.words import explained, headers, readable, task_id
 
 
@@ -50,6 +51,8 @@ class TimelineEntry:
 
 SHOWN_STEPS = 200
 """The number of a job's latest steps that its page lists."""
+_BUTTONS = {"null": {"null": ""}, "bool": {"true": ": yes", "false": ": no"}}
+"""The types of signals that need no text field, with each value and the end of its button's label."""
 
 
 def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[TimelineEntry]:
@@ -100,10 +103,14 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         actions = allowed(["compensate", "purge", "replay"], record)
     if saved.parents and page.db.run(needed, [id]):
         actions = [each for each in actions if each not in {"cancel", "compensate", "purge"}]
+    if CONTINUED_HEADER in headers_of(found.headers):
+        actions = [each for each in actions if each != "rerun"]
     if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
         actions = [each for each in actions if each != "run_now"]  # the job would only wait again
-    reads_signals = record.state is not State.SUCCEEDED and allowed(["signal"], record)
-    can_signal = page.access.act and reads_signals and (saved.steps or saved.unfinished)
+    can_resume = record.state is not State.SUCCEEDED and record.compensation in REPLAY.compensation
+    can_signal = page.access.act and can_resume and (saved.steps or saved.unfinished)
+    types = sorted((each.name, signal_type(each)) for each in declared_signals) if can_signal or refusal else []
+    sent = {each.name for each in saved.signals}
     return page.render(
         "job.html",
         400 if refusal else 200,
@@ -116,8 +123,9 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
         timeline=sorted(saved.steps, key=lambda step: step.started_at)[-SHOWN_STEPS:],
-        signals={each.name: signal_type(each) for each in declared_signals} if can_signal or refusal else {},
-        awaited=why.facts.get("signal"),
+        signals={name: type for name, type in types if type not in _BUTTONS},
+        signal_buttons={name: _BUTTONS[type] for name, type in types if type in _BUTTONS},
+        awaited=[step.signal for step in reversed(saved.steps) if step.status == "waiting" and step.signal not in sent],
         run_number=run_number(headers_of(found.headers)),
         stored=stored,
         limit=from_ms(record.timeout_ms),
@@ -126,6 +134,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         batches=page.db.run(batch_store.of_record, id),
         actions=actions,
         cannot_run=cannot_run,
+        can_resume=can_resume,
         has_successor="successor" in why.facts,
     )
 
@@ -135,10 +144,10 @@ def change_signals(page: PageContext) -> Response:
     id, name = int(page.path["id"]), page.raw_param("signal") or ""
     steps = Steps(cast("Any", page.views.app))
     if (unread := whole_number(page.param("discard"))) is not None:
-        steps.discard_signal(id, unread, by=page.by, database=page.database)
+        steps.discard_signal(id, unread, by=page.by, detached=True, database=page.database)
         return page.redirect(f"/jobs/{id}", "The signal was discarded.")
     try:
-        steps.signal(id, name, page.param("value") or "null", by=page.by, database=page.database)
+        steps.signal(id, name, page.param("value") or "null", by=page.by, detached=True, database=page.database)
     except ArgumentError as error:
         return job(page, f"Nothing was sent, because {with_stop(error)}")
     return page.redirect(f"/jobs/{id}", f"The signal {name!r} was sent.")

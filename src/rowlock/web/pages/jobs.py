@@ -15,12 +15,12 @@ from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.paging import Cursor, time_shares
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import records
-from rowlock.store.admin.counts import counts
+from rowlock.store.admin.counts import counts, total
 from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
-from rowlock.store.database import Database
-from rowlock.store.db import database_now, in_snapshot
+from rowlock.store.connections.database import Database
+from rowlock.store.sql_context import database_now, in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import PAGE, job_filter
@@ -146,7 +146,7 @@ def _matches(
 def _queue_counts(conn: Connection, db: Database, page: PageContext, queue: str | None) -> dict[str, _Tab]:
     by_queue = tuple(State) if queue else (State.PENDING, State.SUCCEEDED)
     found = [each for each in in_snapshot(counts)(conn, db, by_queue) if queue in {None, each.queue}]
-    tabs: dict[str, _Tab] = {state: _Tab(*page.total(conn, db, state)) for state in State if state not in by_queue}
+    tabs: dict[str, _Tab] = {state: _Tab(*total(conn, db, state)) for state in State if state not in by_queue}
     for each in found:
         if each.state is not State.PENDING:
             tabs[each.state] = _Tab(tabs.get(each.state, _Tab(0)).jobs + each.count, each.estimated)

@@ -12,8 +12,8 @@ from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.schemas.sums import sum_limits
 from rowlock.model.problems import MAX_WAIT, Problem
 from rowlock.store.admin.stalled import parked_jobs
-from rowlock.store.database import Database
-from rowlock.store.db import database_now
+from rowlock.store.connections.database import Database
+from rowlock.store.sql_context import database_now
 from rowlock.web.page import PageContext
 from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
@@ -46,9 +46,11 @@ def change_limit(page: PageContext) -> Response:
 
     def change(schema: str) -> None:
         if is_reset:
-            api.reset(name, by=page.by, database=schema)
+            api.reset(name, by=page.by, detached=True, database=schema)
         else:
-            api.set(name, concurrency=values["concurrency"], rate=values["rate"], by=page.by, database=schema)
+            api.set(
+                name, concurrency=values["concurrency"], rate=values["rate"], by=page.by, detached=True, database=schema
+            )
 
     done = where(page, page.scope.each_that_has(change, schemas))
     message = "was reset to its declared values" if is_reset else "was changed"

@@ -86,7 +86,8 @@ def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values
         running=sum(each.running for each, _ in queues),
         oldest=min((each.oldest for each in pending if each.oldest), default=None),
         due_rows=sum(each.pending.due for each, _ in queues if each.table),
-        badge=sum(each.count for each in groups if each.state in FAILED) + sum(each.dead for each, _ in queues),
+        badge=sum(each.count - each.compensated for each in groups if each.state in FAILED)
+        + sum(each.dead for each, _ in queues),
         **values,
     )
 

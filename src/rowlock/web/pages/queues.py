@@ -20,9 +20,8 @@ from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, whe
 def queues(page: PageContext) -> Response:
     """List the queues."""
     found, _ = survey_all(page.scope, page.views.app, (State.PENDING, State.RUNNING, *FAILED), failures=False)
-    failed = sum(count.count for each, _ in found for count in each.counts if count.state in FAILED)
     held = causes(page, lambda conn, db: QueueTablesFeature().problems(conn, db, page.views.app, MAX_WAIT))
-    return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), badge=failed, problems=held)
+    return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), problems=held)
 
 
 def live_workers(page: PageContext) -> list[WorkerInfo]:
@@ -42,6 +41,8 @@ def change_queue(page: PageContext) -> Response:
         verb = "Pause" if pausing else "Resume"
         return ask(page, "/queues", f"{verb} queue {name}", verb, "name", "action")
     change = page.views.queues.pause if pausing else page.views.queues.resume
-    done = where(page, page.scope.each(lambda schema: change(name, by=page.by, database=schema), schemas))
+    done = where(
+        page, page.scope.each(lambda schema: change(name, by=page.by, detached=True, database=schema), schemas)
+    )
     message = f"is paused{done}. Running jobs will finish" if pausing else f"was resumed{done}"
     return page.redirect("/queues", f"Queue {name} {message}.{left_out(page.scope.failed)}")

@@ -59,26 +59,26 @@ def change_schedule(page: PageContext) -> Response:
     name, action, api = _name(page), page.param("action"), page.views.schedules
     match action:
         case "run":
-            id = api.run(name, by=page.by, database=page.db.name)
+            id = api.run(name, by=page.by, detached=True, database=page.db.name)
             return page.redirect(f"/jobs/{id}", "An extra run was enqueued. It starts as soon as a worker is free.")
         case "pause":
-            api.pause(name, by=page.by, database=page.db.name)
+            api.pause(name, by=page.by, detached=True, database=page.db.name)
             message = "is paused"
         case "resume":
-            api.resume(name, by=page.by, database=page.db.name)
+            api.resume(name, by=page.by, detached=True, database=page.db.name)
             message = "was resumed"
         case "accept":
             # `accept` takes no database. It changes the one that the declaration names.
             declared = declared_schedules(page.views.app).get(name)
             if declared is not None and declared.job.database != page.db.name:
                 raise HTTPException(404, f"Database {page.db.name!r} has no declared schedule {shown(name)}.")
-            api.accept(name, by=page.by)
+            api.accept(name, by=page.by, detached=True)
             message = "now uses its new times"
         case "forget":
-            api.forget(name, by=page.by, database=page.db.name)
+            api.forget(name, by=page.by, detached=True, database=page.db.name)
             message = "was forgotten"
         case "delete":
-            deleted = api.delete(name, by=page.by, database=page.db.name)
+            deleted = api.delete(name, by=page.by, detached=True, database=page.db.name)
             message = "was deleted" if deleted else "was already deleted"
         case _:
             raise HTTPException(400, "There is no such action. Reload the page, and try again.")

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.model.settlement import Phase
 from rowlock.store.admin.records import phase_of
-from rowlock.store.db import database_now
+from rowlock.store.sql_context import database_now
 from rowlock.web.page import PageContext
 from rowlock.web.pages.parameters import whole_number
 
@@ -40,6 +40,12 @@ def update(page: PageContext) -> Response:
         raise HTTPException(400, f"The year {run_at.year} is long past. Enter all four digits of the year.")
     priority = whole_number(page.param("priority"))
     page.views.jobs.update(
-        id, run_at=run_at, delay=page.param("delay"), priority=priority, by=page.by, database=page.database
+        id,
+        run_at=run_at,
+        delay=page.param("delay"),
+        priority=priority,
+        by=page.by,
+        detached=True,
+        database=page.database,
     )
     return page.redirect(f"/jobs/{id}", f"Job {id} was updated.")

@@ -11,31 +11,37 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from subprocess import CalledProcessError
-from typing import Any, NamedTuple, Protocol
+from types import MappingProxyType
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from rowlock.model.attachments import Attachment
 from rowlock.model.batches import batch_id
-from rowlock.model.context import Context, ProcessContext, StopReason, headers_of
+from rowlock.model.context import Context, ContextBackend, ProcessContext, headers_of
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
     MAX_TIMEOUTS,
     Cancelled,
     End,
+    ErrorCategory,
     Interrupted,
     Raised,
     Returned,
     Settlement,
+    State,
     TimedOut,
     is_outcome,
     not_an_outcome,
 )
 from rowlock.model.steps import AttemptSteps, acall_handler, call_handler
-from rowlock.store import sockets
-from rowlock.store.database import Database
+from rowlock.model.stop import CancelKind, StopLevel, StopReason
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.driver import sockets
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.connections.patience import calling_attempt
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.attempts import middleware, reports
 from rowlock.worker.attempts.deadline import Deadline
@@ -50,7 +56,7 @@ from rowlock.worker.resources import WorkerResources
 from rowlock.worker.threads import RETRY_S, Work
 
 _state_lock = threading.RLock()
-"""Makes transitions atomic. The event loop, the handler's thread and the lease renewer all trigger them."""
+"""Guards `state` and `stop`. The event loop, the handler's thread and the lease renewer all change them."""
 
 
 class Cause(NamedTuple):
@@ -62,12 +68,15 @@ class Cause(NamedTuple):
 
 
 NO_CAUSE = Cause()
+Fail: TypeAlias = Callable[[BaseException, End], End]
+"""A replacement for `Attempt.fail`."""
 
 
-class Attempt:
+class Attempt(ContextBackend[HandlerTransaction]):
     """One run of a handler for one record.
 
-    The numbered sections are the normal path, in order. `states.py` has the states and their transitions.
+    The numbered sections are the normal path, in order. `states.py` has the states and their transitions,
+    `model/stop.py` the ways to stop, and `transactional.py` wraps sections 2 to 4 in a transaction.
     All methods run on the worker's event loop, except where they say otherwise. All times are monotonic seconds.
     """
 
@@ -81,37 +90,17 @@ class Attempt:
     ended: float | None = None
     end: End | None = None
     """How the handler ended. None while it runs, or if its result is discarded."""
-    stop: StopReason | None = None
-    """Why the handler was asked to stop."""
     cause = NO_CAUSE
-    cancelled = False
-    """Whether a cancel request has arrived. That can happen in any state."""
-    overran = False
-    """Whether the handler outlived its grace period. The timeout is then already reported."""
+    may_reclaim = False
+    """Whether an expired lease is claimed again, instead of stopping the handler. See `host.outlast_lease`."""
     steps: AttemptSteps | None = None
     """None until the handler takes its first step."""
     facts: frozenset[Fact] = frozenset()
     """What the handler's steps have reported for its settlement."""
 
-    # The following attributes are for transactional handlers. See `transactional.py`.
-    transaction: HandlerTransaction | None = None
-    settled: Sequence[Settlement] | None = None
-    """The settlements that were committed together with the handler's work."""
-    in_doubt = False
-    """Whether a commit's outcome is unknown. The next settlement checks whether it took effect."""
-    disconnect: BaseException | None = None
-    """The error of a lost connection. `TransactionalRun` finds out whether that was an outage."""
-    _unreported: tuple[BaseException, End] | None = None
-    """A failure to report after the rollback.
-
-    Before the rollback, a failure hook could block on the handler's locks.
-    """
-
     _arguments: tuple[Any, ...]
     _remote: Callable[[Attempt], Awaitable[Any]] | None = None
     _on_stop: Callable[[StopReason | None], None] | None = None
-    _is_spared = False
-    """Whether the job was cancelled, but its handler wasn't interrupted."""
     _stray: BaseException | None = None
     """SystemExit or KeyboardInterrupt from a task that the handler started."""
     _thread: threading.Thread | None = None
@@ -141,6 +130,16 @@ class Attempt:
     def lost(self) -> bool:
         """Whether this attempt has lost its lease or lock."""
         return self.state in LOST_STATES
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the handler hasn't ended, and its result is still wanted."""
+        return self.ended is None and not self.closed
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether the handler's transaction may have committed. The next settlement finds that out."""
+        return self.transaction is not None and self.transaction.in_doubt
 
     def transition(self, trigger: Trigger) -> AttemptState:
         """Apply a trigger, and return the new state. Thread-safe."""
@@ -172,7 +171,7 @@ class Attempt:
 
     # --- 2. run the handler ---------------------------------------------------------------------------------
 
-    async def arun(self, remote: Callable[[Attempt], Awaitable[Any]] | None = None) -> None:
+    async def arun(self, remote: Callable[[Attempt], Awaitable[Any]] | None = None, fail: Fail | None = None) -> None:
         """Run an async handler in the current task, or use `remote` to run it in another process. Never raises."""
         self._remote = remote
         value: Any = None
@@ -182,8 +181,9 @@ class Attempt:
             if self._begin():
                 try:
                     current.set(self)
+                    calling_attempt.set(self)
                     if remote is not None:  # the middleware runs in the handler process
-                        value = await remote(self)
+                        value = await self._in_process(remote)
                     elif resources.middleware:
                         value = await middleware.acall(self._ahandle, resources.middleware, self.context())
                     else:
@@ -192,14 +192,14 @@ class Attempt:
                     # An error from a handler process has its own traceback. Drop the local traceback, which shows no
                     # user code.
                     error = raised if remote is None else raised.with_traceback(None)
-                self.end = self._outcome(value, error)
+                self.end = self._outcome(value, error, fail or self.fail)
         except BaseException:  # noqa: BLE001, S110 - inspecting the result raised, so there is no outcome
             pass
         error = None  # break the reference cycle through the traceback
         if not self.spec.transactional:  # otherwise `TransactionalRun` first commits or rolls back
             self.on_loop()
 
-    def in_thread(self) -> None:
+    def in_thread(self, fail: Fail | None = None) -> None:
         """Run a sync handler, on its thread. This doesn't raise."""
         value: Any = None
         error: BaseException | None = None
@@ -208,6 +208,7 @@ class Attempt:
             return
         try:
             current.set(self)
+            calling_attempt.set(self)
             sockets.user.set(self)
             self._thread = threading.current_thread()
             if resources.middleware:
@@ -216,7 +217,7 @@ class Attempt:
                 value = self._handle()
         except BaseException as raised:  # noqa: BLE001 - the thread goes on with the next attempt
             error = raised
-        self.end = self._outcome(value, error)
+        self.end = self._outcome(value, error, fail or self.fail)
         error = None
 
     def _handle(self) -> Any:
@@ -225,11 +226,19 @@ class Attempt:
     def _ahandle(self) -> Awaitable[Any]:
         return acall_handler(self, self.spec.handler, *self._arguments)
 
+    async def _in_process(self, remote: Callable[[Attempt], Awaitable[Any]]) -> Any:
+        try:
+            return await remote(self)
+        except asyncio.CancelledError as error:
+            if self.steps is not None:  # opened by `interrupt`
+                await self.steps.aend(None, error)
+            raise
+
     def _begin(self) -> bool:
         """Start the handler's timeout. Return False if the handler must not run."""
         if self.closed:  # the claim was lost before the handler started
             return False
-        if self.cancelled:
+        if self.stop.cancelled:
             self.end = Cancelled(started=False)
             return False
         if self.owner.resources.draining:  # requeue without using up an attempt
@@ -241,7 +250,7 @@ class Attempt:
 
     # --- 3. decide the outcome ------------------------------------------------------------------------------
 
-    def _outcome(self, value: Any, error: BaseException | None) -> End | None:
+    def _outcome(self, value: Any, error: BaseException | None, fail: Fail) -> End | None:
         """Return how the attempt ended, or None if the attempt is already closed or its claim is lost.
 
         This runs on the handler's own thread or task, and calls the failure hooks there.
@@ -251,50 +260,58 @@ class Attempt:
         if not self.is_held():
             return None
         late = self.state is AttemptState.TIMED_OUT or now >= self.deadline.at
-        if self.cancelled:
+        if self.stop.cancelled:
             # If the handler didn't complete the work, the record is cancelled, whatever stopped the handler.
             return Cancelled() if late or self._stray is not None else _completed(value, error) or Cancelled()
         if isinstance(error, NotReceivedError):
             return Interrupted()
-        if self.stop is StopReason.SHUTDOWN and error is not None and not is_outcome(error):
+        if self.stop.reason is StopReason.SHUTDOWN and error is not None and not is_outcome(error):
             return Interrupted(started=True)
         if late:
             self.transition(Trigger.TIME_OUT)
-            if not self.overran:
-                timeout = reports.timeout_error(self.record, error, killed=self._remote is not None)
-                self.report_failure(timeout, TimedOut())
+            if self.stop.level is not StopLevel.OVERRAN:
+                fail(reports.timeout_error(self.record, error, killed=self._remote is not None), TimedOut())
             return TimedOut(error)
         if self._stray is not None:
             error = self._stray
         if error is None:
-            if value is not None and not self.accepts_return_value(value):
-                self.report_failure(not_an_outcome(value))
-            return Returned(value)
-        if not is_outcome(error):  # includes a CancelledError that Rowlock didn't cause
-            if self.aborted_by_outage(error) or (self.owner.resources.draining and _child_was_stopped(error)):
-                return Interrupted(started=True)
-            self.report_failure(error)
-        else:
+            is_valid = value is None or self.accepts_return_value(value)
+            return Returned(value) if is_valid else fail(not_an_outcome(value), Returned(value))
+        if is_outcome(error):
             self.cause = Cause(error)
-        return Raised(error)
+            return Raised(error)
+        if self.owner.resources.draining and _child_was_stopped(error):
+            return Interrupted(started=True)
+        return fail(error, Raised(error))  # includes a CancelledError that Rowlock didn't cause
+
+    def fail(self, error: BaseException, end: End, *, still_runs: bool = False) -> End:
+        """Log a failure, call the `on_failure` hooks with the live exception, and return the outcome `end`."""
+        for part in self.parts:
+            if not self.stop.cancelled and self.owner.is_final(part, end):
+                # The rows of a batch are logged when they are settled, and so is a saga.
+                part.cause = Cause(error, logged=part is self and Fact.SAGA not in self.facts)
+        reports.log_failed(self.owner.db, self.record, error, dead=self.cause.logged, still_runs=still_runs)
+        reports.call_failure_hooks(self.owner.db, self.owner.resources, error, self.context)
+        return end
 
     # --- 4. settle, and free the slot -----------------------------------------------------------------------
 
     def on_loop(self) -> None:
         """Settle the outcome unless it is discarded, and free the slot. Called after the handler has ended."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if not self.closed and self.settled is not None:
-            self._close_committed(self.settled)
-        elif not self.closed and self.end is not None:
+        if not self.closed and self.end is not None:
             self.close(self.end)
         else:
             if not self.closed:  # another thread detected that the claim was lost
                 self.lose()
             if self.begun is not None:
                 reports.log_dropped(self.owner.db, self.record, monotonic() - self.begun, lost=self.lost)
-        self.end = None
+        self.leave()
+
+    def leave(self) -> None:
+        """Free the slot."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self.end = self._timer = None
         # The task and the context both refer to this attempt. Break those cycles, because garbage collection took a
         # third of a short handler's time.
         self.task = self._context = None
@@ -305,7 +322,8 @@ class Attempt:
         self.transition(Trigger.CLOSE)
         self.owner.end(self, end)
 
-    def _close_committed(self, settlements: Sequence[Settlement]) -> None:
+    def close_committed(self, settlements: Sequence[Settlement]) -> None:
+        """Finalize the outcome, which the handler's transaction has already written."""
         for part, settlement in zip(self.parts, settlements, strict=True):
             self.owner.settled(part, settlement, SettleResult.SETTLED)
         self.transition(Trigger.CLOSE)
@@ -314,14 +332,14 @@ class Attempt:
 
     def on_deadline(self) -> None:
         """Stop the handler if its deadline has passed. It then has a grace period (`overrun_s`) to exit."""
-        if not self.deadline.check() or self.closed or self.ended is not None or self.state is AttemptState.TIMED_OUT:
+        if not self.deadline.check() or not self.is_unfinished or self.state is AttemptState.TIMED_OUT:
             return
         if not self.is_held():  # the process was suspended, so report a lost lease instead of a timeout
             for part in self.parts:
                 part.lose()
-        elif self.stop is not StopReason.SHUTDOWN:
+        elif self.stop.reason is not StopReason.SHUTDOWN:
             self.transition(Trigger.TIME_OUT)
-            self.request_stop(StopReason.DEADLINE)
+            self.interrupt(StopReason.DEADLINE)
             self._timer = self.owner.resources.loop.call_later(self.spec.overrun_s, self._on_overrun)
 
     def _on_overrun(self) -> None:
@@ -329,13 +347,13 @@ class Attempt:
 
         If something follows the attempt, the worker keeps its claim, so that nothing runs beside the handler.
         """
-        if self.closed or self.ended is not None:
+        if not self.is_unfinished:
             return
-        self.overran = True
+        self._escalate(StopLevel.OVERRAN)
         self._cut_off()
         timeout = reports.timeout_error(self.record, None, killed=self._remote is not None)
-        self._report(timeout, TimedOut(), still_runs=True)
-        if self._ends_at_once(Cancelled() if self.cancelled else TimedOut()):
+        self.fail(timeout, TimedOut(), still_runs=True)
+        if self._ends_at_once(Cancelled() if self.stop.cancelled else TimedOut()):
             self.stop_waiting()
         else:
             wait_s = MAX_TIMEOUTS * self.deadline.timeout_s
@@ -344,32 +362,38 @@ class Attempt:
         self.owner.overran(self)
 
     def _ends_at_once(self, end: End) -> bool:
-        """Return whether nothing follows this outcome: no retry, no deferred end, and no batch's callback or parent."""
-        is_awaited = Fact.MAY_NOT_END in self.facts or batch_id(headers_of(self.record.headers)) is not None
-        return not is_awaited and all(self.owner.is_final(part, end) for part in self.parts)
+        """Return whether nothing follows this outcome: no retry, no compensation, and no batch's callback or parent."""
+        return not self._is_awaited and all(self.owner.is_final(part, end) for part in self.parts)
+
+    @property
+    def _is_awaited(self) -> bool:
+        return Fact.SAGA in self.facts or batch_id(headers_of(self.record.headers)) is not None
 
     def stop_waiting(self, *, abandoned: bool = False) -> None:
         """Settle the attempt if its handler outlived its grace period, and still runs."""
-        if self.overran and not self.closed and self.ended is None:
-            self.close(Cancelled() if self.cancelled and not abandoned else TimedOut(abandoned=abandoned))
+        if self.stop.level is StopLevel.OVERRAN and self.is_unfinished:
+            self.close(Cancelled() if self.stop.cancelled and not abandoned else TimedOut(abandoned=abandoned))
 
-    def request_stop(self, reason: StopReason) -> None:
-        """Set the stop reason, and cancel an async handler. Only `LOST` overrides an earlier reason."""
-        if self.stop is None or reason is StopReason.LOST:
-            self.stop = reason
-        was_spared, self._is_spared = self._is_spared, False
-        self.show_stop(self.stop)
+    def ask_to_stop(self, reason: StopReason | None) -> None:
+        """Set `ctx.stopping` and `ctx.stop_reason`, and let the handler run on. Thread-safe."""
+        self._escalate(StopLevel.ASKED, reason)
+
+    def interrupt(self, reason: StopReason) -> None:
+        """Ask the handler to stop, and cancel its task if it has one."""
+        was_spared = self.stop.cancelled and self.stop.level is StopLevel.ASKED
+        self._escalate(StopLevel.INTERRUPTED, reason)
         if self.task is not None and self.begun is not None and self.ended is None:
             if was_spared and reason is not StopReason.CANCELLED:
                 reports.log_interrupted(self.owner.db, self.record, reason)
             self.task.cancel()
+            if not (self.record.is_row or self.spec.transactional) and self._is_awaited:
+                self.open_steps(self.context())  # they note the interruption, if this is a part of a saga
 
-    def show_stop(self, reason: StopReason | None) -> None:
-        """Set `ctx.stopping` and `ctx.stop_reason`. Thread-safe."""
-        if self._context is not None:
-            self._context._stop(reason)  # noqa: SLF001
+    def _escalate(self, level: StopLevel, reason: StopReason | None = None) -> None:
+        with _state_lock:
+            self.stop = self.stop.after(level, reason)
         if (on_stop := self._on_stop) is not None:
-            on_stop(reason)
+            on_stop(self.stop.reason)
 
     @intact
     @contextmanager
@@ -383,23 +407,20 @@ class Attempt:
 
     @property
     def awaits_cancel(self) -> bool:
-        """Whether `cancel` could change anything. A forced cancel can follow one that has spared the handler."""
-        return (self._is_spared or not self.cancelled) and not self.closed and self.ended is None
+        """Whether `cancel` could change anything. A saga that was only asked to stop can still be interrupted."""
+        return self.is_unfinished and (not self.stop.cancelled or self.stop.level is StopLevel.ASKED)
 
-    def cancel(self, *, may_be_undone: bool) -> None:
+    def cancel(self, kind: CancelKind) -> None:
         """Stop the handler after a cancel request. A handler that is already stopping isn't interrupted again.
 
-        If its work may be undone, it is only asked to stop, because an interrupted call could take effect after that.
+        Without force, a saga's child is only asked to stop. So is a job with steps, which may add a compensation next.
         """
-        is_saving = not self.cancelled and Fact.MAY_NOT_END in self.facts  # the caller may have read too early
-        self.cancelled = True
-        if (self.stop is None or self._is_spared) and not self.closed and self.ended is None:
-            if may_be_undone or is_saving:
-                self.stop, self._is_spared = StopReason.CANCELLED, True
-                self.show_stop(self.stop)
-            else:
-                self.request_stop(StopReason.CANCELLED)
-        if self.overran and self._ends_at_once(Cancelled()):
+        is_spared = kind is CancelKind.IN_SAGA or (kind is CancelKind.PLAIN and Fact.STEPS in self.facts)
+        if is_spared or self.stop.level >= StopLevel.INTERRUPTED or not self.is_unfinished:
+            self.ask_to_stop(StopReason.CANCELLED)
+        else:
+            self.interrupt(StopReason.CANCELLED)
+        if self.stop.level is StopLevel.OVERRAN and self._ends_at_once(Cancelled()):
             self.stop_waiting()
 
     def postpone(self) -> None:
@@ -435,14 +456,14 @@ class Attempt:
 
         This checks the clock, because the process may have been suspended for longer than the lease.
         """
-        if self.spec.leased and monotonic() - self.renewed_at >= self.lease_s and not self.lost:
+        if self.spec.leased and monotonic() - self.renewed_at >= self.lease_s and not (self.lost or self.may_reclaim):
             self.mark_lost()
         return self.state in HELD_STATES
 
     def mark_lost(self) -> None:
         """Mark the record as lost, from any thread. A sync handler sees it in its context at once."""
         self.transition(Trigger.LOSE)
-        self.show_stop(StopReason.LOST)
+        self.ask_to_stop(StopReason.LOST)
 
     def lose(self) -> None:
         """Cancel the handler because its lease or lock is lost. Its result is discarded."""
@@ -452,7 +473,7 @@ class Attempt:
         self.owner.lost(self)
         if not self.closed:
             self.transition(Trigger.CLOSE)
-            self.request_stop(StopReason.LOST)
+            self.interrupt(StopReason.LOST)
 
     def _cut_off(self) -> None:
         """Close the handler's connections from Rowlock's pools, because it may be waiting for a silent server."""
@@ -462,14 +483,13 @@ class Attempt:
 
     # --- for steps ------------------------------------------------------------------------------------------
 
-    def _open_steps(self, context: Context) -> AttemptSteps:
+    def open_steps(self, context: Context) -> AttemptSteps:
+        """Return the attempt's steps, creating them on first use."""
         with _state_lock:  # a handler can take its first steps on several threads
             if self.steps is None:
                 handlers: Any = self.owner.hooks.handlers  # None only for queue tables, which refuse steps
-                db, origin = self.owner.db, self.task or self._thread
-                running = RunningJob(
-                    db, self.record, context, handlers, origin, self.join, self.report, self._restart_timeout
-                )
+                db, origin, restart = self.owner.db, self.task or self._thread, self._restart_timeout
+                running = RunningJob(db, self.record, context, handlers, origin, self, self.report, restart)
                 self.steps = self.spec.open_steps(running)
             return self.steps
 
@@ -483,12 +503,13 @@ class Attempt:
                 self.facts |= {fact}
 
     def with_facts(self, settlement: Settlement) -> Settlement:
-        """Return the settlement with what the store needs to know, if the job may not end."""
+        """Return the settlement with what the store needs to know, if the job is a saga."""
+        is_rejected = Fact.DECIDED in self.facts and settlement.state is State.DEAD
         return msgspec.structs.replace(
             settlement,
-            step_failed=Fact.STEP_FAILED in self.facts,
+            category=ErrorCategory.REJECTED if is_rejected else settlement.category,
             # A handler can return early because of a cancel, even before its first step.
-            yields_to_cancel=self.cancelled or Fact.MAY_NOT_END in self.facts,
+            yields_to_cancel=self.stop.cancelled or Fact.SAGA in self.facts,
             abandoned=self.begun is not None and self.ended is None,
         )
 
@@ -496,47 +517,8 @@ class Attempt:
         if self.state is AttemptState.OPEN and self.deadline.left_s > 0:  # a late step doesn't undo the timeout
             self.deadline.extend()
             if (context := self._context) is not None:
-                deadline = self.owner.db.clock.host_now() + timedelta(seconds=self.deadline.timeout_s)
-                context._restart(self.record.attempt, deadline)  # noqa: SLF001
-
-    # --- for a transactional handler ------------------------------------------------------------------------
-
-    def join(self, transaction: HandlerTransaction | None) -> None:
-        """Give the handler its transaction: before it starts, or for one step. None ends that."""
-        self.transaction = transaction
-        if self._context is not None:
-            self._context._join(transaction)  # noqa: SLF001
-
-    def aborted_by_outage(self, error: BaseException) -> bool:
-        """Return whether an outage aborted the handler's transaction. If so, the attempt isn't counted."""
-        if self.transaction is None or not self.transaction.aborted_by_outage(error):
-            return False
-        if self.transaction.is_disconnected and not self.in_doubt:
-            self.disconnect = error
-        else:
-            reports.log_undone(self.owner.db, self.record, error)
-        return True
-
-    def begin_commit(self) -> bool:
-        """Enter the COMMITTING state. Return False if the claim is already lost."""
-        return self.transition(Trigger.BEGIN_COMMIT) is AttemptState.COMMITTING
-
-    def commit(self, settlements: Sequence[Settlement]) -> None:
-        """Commit the handler's transaction, which has written these settlements."""
-        assert self.transaction is not None
-        self.in_doubt = True
-        self.transaction.commit()
-        self.in_doubt = False
-        self.settled = settlements
-
-    def abort_commit(self, end: End | None) -> None:
-        """Replace the outcome with `end`, because the commit failed or wasn't tried."""
-        self.end = end
-        self.transition(Trigger.ABORT_COMMIT)
-
-    def undone(self) -> None:
-        """Drop the outcome, because the record is lost and the handler's work was rolled back."""
-        self.abort_commit(None)
+                context.attempt = self.record.attempt
+                context.deadline = self.owner.db.clock.host_now() + timedelta(seconds=self.deadline.timeout_s)
 
     # --- overridden for batch handlers ------------------------------------------------------------------------
 
@@ -588,45 +570,17 @@ class Attempt:
                 state=self.owner.resources.state,
                 database=db.name,
                 schema=db.tenant,
+                backend=self,
             )
-            self._context._set_arguments(self.spec.arguments_of(self.input))  # noqa: SLF001
-            buffer = self.owner.hooks.attachments
-            on_attach = None if buffer is None else partial(buffer.add, self.id, self.token)
-            self._context._connect(on_attach, self.is_held)  # noqa: SLF001
-            self._context._allow_steps(self._open_steps)  # noqa: SLF001
-            if self.transaction is not None:
-                self.join(self.transaction)
-            if self.stop is not None or self.owner.resources.draining:
-                self.show_stop(self.stop)
+            self._context.arguments = MappingProxyType(self.spec.arguments_of(self.input))
+            if self.owner.resources.draining:
+                self.ask_to_stop(None)
         return self._context
 
-    # --- failures -----------------------------------------------------------------------------------------------
-
-    def report_failure(self, error: BaseException, end: TimedOut | None = None) -> None:
-        """Log the failure, then call the `on_failure` hooks with the live exception.
-
-        The level is ERROR if the job is now dead, otherwise WARNING. For a transactional handler, this is deferred to
-        `report_undone`.
-        """
-        failure = error, Raised(error) if end is None else end
-        if self.transaction is None:
-            self._report(*failure)
-        else:
-            self._unreported = failure
-
-    def report_undone(self) -> None:
-        """Report a deferred failure, if any, after the handler's transaction has ended."""
-        if (failure := self._unreported) is not None:
-            self._unreported = None
-            self._report(*failure)
-
-    def _report(self, error: BaseException, end: End, *, still_runs: bool = False) -> None:
-        for part in self.parts:
-            if not self.cancelled and self.owner.is_final(part, end):
-                # The rows of a batch are logged when they are settled, and so is a job that may not end.
-                part.cause = Cause(error, logged=part is self and Fact.MAY_NOT_END not in self.facts)
-        reports.log_failed(self.owner.db, self.record, error, dead=self.cause.logged, still_runs=still_runs)
-        reports.call_failure_hooks(self.owner.db, self.owner.resources, error, self.context)
+    def attach(self, attachment: Attachment) -> None:
+        """Buffer an attachment, unless the record is a row of a queue table. Thread-safe."""
+        if (buffer := self.owner.hooks.attachments) is not None:
+            buffer.add(self.id, self.token, attachment)
 
 
 class Owner(Protocol):

@@ -12,7 +12,7 @@ from rowlock.model.settlement import Blocked, ErrorCategory, Raised
 if TYPE_CHECKING:
     from rowlock.model.settlement import End, Settlement
     from rowlock.model.steps import AttemptSteps
-    from rowlock.store.database import Database
+    from rowlock.store.connections.database import Database
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.running_job import RunningJob
 

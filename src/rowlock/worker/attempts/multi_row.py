@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from rowlock.model.context import StopReason
-from rowlock.model.settlement import End, Interrupted, Returned, Settlement, is_outcome
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
+from rowlock.model.settlement import End, Returned, Settlement, is_outcome
+from rowlock.model.stop import StopReason
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 
@@ -26,18 +25,16 @@ class RowAttempt(Attempt):
         return MultiRowAttempt([part for part in parts if isinstance(part, RowAttempt)])
 
     def follow(self, batch: MultiRowAttempt) -> None:
-        """Copy the times and the commit status from the attempt that runs the handler."""
+        """Copy the times from the attempt that runs the handler."""
         self.batch, self.deadline = batch, batch.deadline
-        self.begun, self.ended, self.in_doubt = batch.begun, batch.ended, batch.in_doubt
+        self.begun, self.ended = batch.begun, batch.ended
 
-    def request_stop(self, reason: StopReason) -> None:
+    def interrupt(self, reason: StopReason) -> None:
         """Stop the handler once all records of its batch are closed."""
-        if self.stop is None or reason is StopReason.LOST:
-            self.stop = reason
         batch = self.batch
         if all(member.closed for member in batch.members) and not batch.closed:
             batch.transition(Trigger.LOSE)
-            batch.request_stop(reason)
+            batch.interrupt(reason)
 
 
 class MultiRowAttempt(Attempt):
@@ -84,10 +81,11 @@ class MultiRowAttempt(Attempt):
                 member.follow(self)
                 member.close(own)
 
-    def _close_committed(self, settlements: Sequence[Settlement]) -> None:
+    def close_committed(self, settlements: Sequence[Settlement]) -> None:
+        """Finalize the outcomes that the handler's transaction has written."""
         for member in self.members:
             member.follow(self)
-        super()._close_committed(settlements)
+        super().close_committed(settlements)
 
     def is_held(self) -> bool:
         """Return whether the batch still holds the claim on at least one record."""
@@ -104,29 +102,3 @@ class MultiRowAttempt(Attempt):
         for member in self.members:
             member.follow(self)
         return begins
-
-    # --- for a transactional handler ------------------------------------------------------------------------
-
-    def join(self, transaction: HandlerTransaction | None) -> None:
-        """Share the transaction with the handler and all members, so that losing any claim can abort it."""
-        super().join(transaction)
-        for member in self.members:
-            member.join(transaction)
-
-    def begin_commit(self) -> bool:
-        """Move all members to COMMITTING. Return False if any has already lost its claim."""
-        held = [member.begin_commit() for member in self.members]
-        if all(held):
-            return super().begin_commit()
-        self.abort_commit(self.end)
-        return False
-
-    def abort_commit(self, end: End | None) -> None:
-        """Replace the outcome with `end`, because the commit failed or wasn't tried."""
-        for member in self.members:
-            member.transition(Trigger.ABORT_COMMIT)
-        super().abort_commit(end)
-
-    def undone(self) -> None:
-        """Requeue the records that are still claimed, because the whole batch was rolled back."""
-        self.abort_commit(Interrupted())

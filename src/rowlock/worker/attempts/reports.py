@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from rowlock.databases import current_schema
-from rowlock.model.context import Context, StopReason
+from rowlock.model.context import Context
 from rowlock.model.error_text import handler_traceback
 from rowlock.model.log_labels import job_fields, job_label, noun
-from rowlock.store.database import Database
+from rowlock.model.stop import StopReason
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.registry import current_schema
 from rowlock.store.driver_errors import unavailable
-from rowlock.store.sessions.protocols import NO_CAP
+from rowlock.store.protocols import NO_CAP
 from rowlock.store.types import Claimed
 from rowlock.worker.monitoring.error_log import log, log_failure
 from rowlock.worker.resources import WorkerResources
@@ -96,10 +97,9 @@ def log_dropped(db: Database, record: Claimed, seconds: float, *, lost: bool) ->
 
 
 def log_interrupted(db: Database, record: Claimed, reason: StopReason) -> None:
-    """Log that a cancelled job is interrupted, although its work may be undone next."""
+    """Log that a cancelled job is interrupted, although compensations may follow."""
     log.warning(
-        "%s was cancelled, but its handler had to be interrupted (%s). Check that no call of it takes effect after "
-        "its compensation",
+        "%s was cancelled, but its handler had to be interrupted (%s). Check whether its last call has taken effect",
         job_label(record.id, record.job, db.name, record.is_row),
         reason,
         extra=_fields(db, record),

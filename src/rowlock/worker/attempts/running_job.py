@@ -8,22 +8,24 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rowlock.model.context import Context
-    from rowlock.store.database import Database
-    from rowlock.store.sessions.handler_pool import Handlers
-    from rowlock.store.sessions.handler_transaction import HandlerTransaction
+    from rowlock.model.context import Context, ContextBackend
+    from rowlock.store.connections.database import Database
+    from rowlock.store.connections.handler_pool import Handlers
+    from rowlock.store.connections.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
 
 
 class Fact(Enum):
     """What steps report to their attempt, also from a handler process."""
 
+    STEPS = auto()
+    """The job has steps, so a cancel stops it between them."""
     CHECKPOINT = auto()
     """A step was saved, so the attempt's number and its timeout start again."""
-    MAY_NOT_END = auto()
-    """The store may defer the job's end. See `store/jobs/endings.py`."""
-    STEP_FAILED = auto()
-    """The handler has ended with a step's final failure."""
+    SAGA = auto()
+    """The job is a saga, or is about to become one."""
+    DECIDED = auto()
+    """The handler has ended with a step's failure that counts like `Dead`, such as a `SignalTimeout`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +39,8 @@ class RunningJob:
     """The connections for transactions."""
     origin: object
     """The handler's own task, or else its thread."""
-    join: Callable[[HandlerTransaction | None], None]
-    """Makes `ctx.connection` and enqueues use a transaction. None ends that."""
+    backend: ContextBackend[HandlerTransaction]
+    """Setting its `transaction` makes `ctx.connection` and enqueues use that."""
     report: Callable[[Fact], None]
     restart_timeout: Callable[[], None] = lambda: None
     """Restarts only the timeout. Only async handlers need this, and they don't run in handler processes."""

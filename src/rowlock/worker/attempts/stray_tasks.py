@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from rowlock.model.context import Context
 
 if TYPE_CHECKING:
-    from rowlock.store.sessions.handler_transaction import HandlerTransaction
+    from rowlock.store.connections.handler_transaction import HandlerTransaction
 
 
 class TaskOwner(Protocol):

@@ -10,17 +10,19 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Exit
 from typing import Protocol
 
 from rowlock.errors import MissingDriver
-from rowlock.model.settlement import Cancelled, Interrupted, Raised, Returned, Settlement, is_outcome
-from rowlock.store import sockets
-from rowlock.store.engines import has_worked_since
-from rowlock.store.interrupts import cancellable
+from rowlock.model.settlement import Cancelled, End, Interrupted, Raised, Returned, Settlement, is_outcome
+from rowlock.model.stop import StopLevel
+from rowlock.store.connections.driver import sockets
+from rowlock.store.connections.driver.interrupts import cancellable
+from rowlock.store.connections.engines import has_worked_since
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.attempt import Attempt
-from rowlock.worker.attempts.states import Trigger
+from rowlock.worker.attempts.states import AttemptState, Trigger
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 
@@ -50,8 +52,16 @@ class Transactions(Protocol):
 class TransactionalRun:
     """One run of a transactional handler. Its methods don't raise."""
 
+    _settled: Sequence[Settlement] | None = None
+    """The settlements that were committed together with the handler's work."""
+    _disconnect: BaseException | None = None
+    """The error of a lost connection, until `_judge_disconnect` finds out whether that was an outage."""
+    _failure: tuple[BaseException, End] | None = None
+    """A failure to report after the rollback. Before it, a failure hook could block on the handler's locks."""
+
     def __init__(self, attempt: Attempt, transactions: Transactions) -> None:
         self._attempt = attempt
+        self._with_parts = {attempt, *attempt.parts}
         self._transactions = transactions
         self._created_at = time.monotonic()
 
@@ -63,43 +73,37 @@ class TransactionalRun:
             with ExitStack() as stack:
                 with sockets.within(self._transactions.health.timeout_s):
                     transaction = stack.enter_context(self._transactions.open(attempt))
-                self._transactions.health.worked()
-                attempt.join(transaction)
-                attempt.in_thread()
+                self._join(transaction)
+                attempt.in_thread(self._fail)
                 if settlements := self._committed_with():
                     for _ in self._settle(transaction, settlements):
                         time.sleep(RETRY_S)
         except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
             if pause_s := self._failed(error):
                 time.sleep(pause_s)
-        if attempt.disconnect is not None:
+        if self._disconnect is not None:
             with suppress(RuntimeError, TimeoutError, CancelledError):  # the event loop has stopped
                 checked = asyncio.run_coroutine_threadsafe(self._judge_disconnect(), attempt.owner.resources.loop)
                 checked.result(2 * self._transactions.health.timeout_s)
-        self._attempt.report_undone()
-
-    def on_loop(self) -> None:
-        """Settle a sync handler's outcome, on the event loop."""
-        self._attempt.on_loop()
+        self._report_failure()
 
     async def arun(self) -> None:
         """Run an async handler in the current task."""
         attempt, timeout_s = self._attempt, self._transactions.health.timeout_s
         try:
             async with self._transactions.aopen(attempt, timeout_s) as transaction:
-                self._transactions.health.worked()
-                attempt.join(transaction)
+                self._join(transaction)
                 try:
-                    await attempt.arun()
+                    await attempt.arun(fail=self._fail)
                 except BaseException:
                     if attempt.ended is None:  # otherwise this is the handler's own GeneratorExit, re-raised
                         raise
-                if attempt.stop is not None:
+                if attempt.stop.level >= StopLevel.INTERRUPTED:
                     transaction.dropped = True
                 settlements = self._committed_with()
                 if settlements and transaction.dropped:
                     # The handler finished despite being cancelled, but a statement may have been interrupted.
-                    attempt.abort_commit(Cancelled() if attempt.cancelled else Interrupted(started=True))
+                    self._abort(Cancelled() if attempt.stop.cancelled else Interrupted(started=True))
                 elif settlements:
                     # Without a timeout, a lost response would block the slot forever.
                     left_s = max(0.0, attempt.deadline.renew_until - monotonic())
@@ -108,22 +112,36 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - no exception may reach the event loop
             if pause_s := self._failed(error):
                 await asyncio.sleep(pause_s)
-        if attempt.disconnect is not None:
+        if self._disconnect is not None:
             with suppress(asyncio.CancelledError):  # the slot must be freed
                 await self._judge_disconnect()
-        attempt.report_undone()
-        attempt.on_loop()
+        self._report_failure()
+        self.on_loop()
+
+    def on_loop(self) -> None:
+        """Settle the outcome unless the transaction has done that, and free the slot."""
+        if self._settled is None or self._attempt.closed:
+            self._attempt.on_loop()
+        else:
+            self._attempt.close_committed(self._settled)
+            self._attempt.leave()
+
+    def _join(self, transaction: HandlerTransaction) -> None:
+        """Share the transaction with the handler and all records, so that losing any claim can abort it."""
+        self._transactions.health.worked()
+        for each in self._with_parts:
+            each.transaction = transaction
 
     async def _judge_disconnect(self) -> None:
         """Count the attempt if only its own connection was lost. An outage also ends the worker's other ones."""
         attempt, db, was_up = self._attempt, self._attempt.owner.db, False
-        error, attempt.disconnect = attempt.disconnect, None
+        error, self._disconnect = self._disconnect, None
         with suppress(*DATABASE_FAILURES):
-            async with db.within(self._transactions.health.timeout_s):
-                was_up = await db.aread(has_worked_since, self._created_at)
+            deadline = db.within(self._transactions.health.timeout_s)
+            was_up = await in_line(Line.SETTLE, db.aread(has_worked_since, self._created_at), deadline)
         if error is not None and was_up and isinstance(attempt.end, Interrupted):
-            attempt.report_failure(error)
-            attempt.abort_commit(Raised(error))
+            self._failure = error, Raised(error)
+            self._abort(Raised(error))
         elif error is not None:
             reports.log_undone(db, attempt.record, error)
 
@@ -147,8 +165,8 @@ class TransactionalRun:
         answers_each = isinstance(end, Returned) and isinstance(end.value, list)
         if not (answers_each or all(settlement.outcome in FINISHING for settlement in settlements)):
             return []
-        if not attempt.begin_commit():  # the claim on a record is already lost
-            attempt.undone()
+        if any(each.transition(Trigger.BEGIN_COMMIT) is not AttemptState.COMMITTING for each in self._with_parts):
+            self._abort_lost()
             return []
         return settlements
 
@@ -161,7 +179,7 @@ class TransactionalRun:
         except asyncio.CancelledError:  # timed out, so the connection must be discarded
             raise
         except BaseException as error:  # noqa: BLE001 - a flush or a constraint that fails is the handler's failure
-            self._fail(error)
+            self._abort(self._fail(error, Raised(error)))
             return
         while (
             SettleResult.BUSY in (results := transaction.settle(settlements))
@@ -172,31 +190,53 @@ class TransactionalRun:
             for part, result in zip(attempt.parts, results, strict=True):
                 if result is SettleResult.LOST:
                     part.transition(Trigger.LOSE)
-            attempt.undone()
+            self._abort_lost()
             return
-        attempt.commit(settlements)
+        transaction.in_doubt = True
+        transaction.commit()
+        transaction.in_doubt = False
+        self._settled = settlements
 
     def _failed(self, error: BaseException) -> float:
         """Report a failed transaction. Return the seconds to wait before requeueing the record."""
         attempt = self._attempt
-        if attempt.settled is not None:  # the commit succeeded, and only releasing the connection failed
+        if self._settled is not None:  # the commit succeeded, and only releasing the connection failed
             return 0.0
         # A missing driver fails the attempt instead, or the record would be requeued forever.
         if attempt.begun is None and not isinstance(error, MissingDriver):
-            attempt.abort_commit(Interrupted())
+            self._abort(Interrupted())
             health = self._transactions.health
             if isinstance(error, DATABASE_FAILURES):
                 return health.failed(error)
             log_failure(error, "a handler's transaction could not begin, so its job was requeued")
             health.beat.failed(error)
             return SLOW_RETRY_S
-        self._fail(error)
+        self._abort(self._fail(error, Raised(error)))
         return 0.0
 
-    def _fail(self, error: BaseException) -> None:
-        attempt = self._attempt
-        if attempt.aborted_by_outage(error):
-            attempt.abort_commit(Interrupted(started=True))
+    def _fail(self, error: BaseException, end: End) -> End:
+        """Note a failure, and return the outcome. If an outage aborted the transaction, the attempt isn't counted."""
+        transaction = self._attempt.transaction
+        if transaction is None or not isinstance(end, Raised) or not transaction.aborted_by_outage(error):
+            self._failure = error, end
+            return end
+        if transaction.is_disconnected and not transaction.in_doubt:
+            self._disconnect = error
         else:
-            attempt.report_failure(error)
-            attempt.abort_commit(Raised(error))
+            reports.log_undone(self._attempt.owner.db, self._attempt.record, error)
+        return Interrupted(started=True)
+
+    def _report_failure(self) -> None:
+        if (failure := self._failure) is not None:
+            self._failure = None  # its traceback would form a reference cycle
+            self._attempt.fail(*failure)
+
+    def _abort(self, end: End | None) -> None:
+        """Replace the outcome with `end`, because the commit failed or wasn't tried."""
+        self._attempt.end = end
+        for each in self._with_parts:
+            each.transition(Trigger.ABORT_COMMIT)
+
+    def _abort_lost(self) -> None:
+        """Drop the outcome, because a record is lost. The other records of a batch are requeued."""
+        self._abort(None if self._attempt in self._attempt.parts else Interrupted())

@@ -10,7 +10,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from rowlock.model.context import StopReason
 from rowlock.model.settlement import (
     Cancelled,
     End,
@@ -22,6 +21,7 @@ from rowlock.model.settlement import (
     retry_later,
     success,
 )
+from rowlock.model.stop import StopReason
 from rowlock.model.validation import counted
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, SettleResult
@@ -171,6 +171,13 @@ class Slots:
             raise NoProgress(f"claimed jobs could not be started ({describe_error(error, location=False)})") from None
         return len(attempts)
 
+    def requeue(self, records: Sequence[Claimed]) -> None:
+        """Requeue claimed records without starting them. Their attempts don't count."""
+        for record in records:
+            attempt = self.held[record.token] = Attempt(self, record, monotonic())
+            self.open += 1
+            self._release(attempt)
+
     async def let_short_handlers_end(self, started: int) -> None:
         """Wait up to `SHORT_S` for the new handlers to finish, if the previous handlers were that fast.
 
@@ -193,7 +200,7 @@ class Slots:
             self._release(attempt)
             return False
         if (earlier := self.here.get(attempt.id)) is not None:
-            if not earlier.closed:  # claiming it again proves that the earlier claim was lost
+            if not (earlier.closed or earlier.may_reclaim):  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
             self._release(attempt, STILL_RUNNING_DELAY_MS)
             return False
@@ -206,7 +213,7 @@ class Slots:
             attempt.load(self.registry.spec_of(record))
         except Refused as refused:
             if isinstance(refused.end, Raised):
-                attempt.report_failure(refused.end.error)
+                attempt.fail(refused.end.error, refused.end)
             attempt.close(refused.end)
             self.leave(attempt)
             return False
@@ -254,7 +261,7 @@ class Slots:
         """Pass the attempt's final outcome to the settler."""
         self.open -= 1
         is_plain = isinstance(end, Returned) and end.value is None and attempt.spec.has_plain_success
-        if is_plain and not (attempt.facts or attempt.cancelled):  # the common case
+        if is_plain and not (attempt.facts or attempt.stop.cancelled):  # the common case
             self.settler.add(attempt, success(attempt.id, attempt.token))
         else:
             self.settler.add(attempt, self.settlement(attempt, end))
@@ -281,14 +288,14 @@ class Slots:
         outcome, state = settlement.outcome, settlement.state
         if result is SettleResult.CANCELLED:
             outcome, state = "cancelled", State.CANCELLED
-        elif result is SettleResult.DEFERRED:
+        elif result is SettleResult.COMPENSATING or result is SettleResult.REQUEUED:
             outcome, state = outcome if state is State.DEAD else "interrupted", State.PENDING
         attempt.series.count_settled(outcome, has_error=settlement.error_class is not None)
         for hook in self.hooks.after_settlement:
             hook(attempt.record)
         if self.resources.emits_settled:
             waits_for = settlement.waits_for if outcome == "snooze" else None
-            waits_for = "its compensations" if result is SettleResult.DEFERRED else waits_for
+            waits_for = "its compensations" if result is SettleResult.COMPENSATING else waits_for
             self._emit("settled", attempt, outcome, state=state, waits_for=waits_for)
         if state is State.BLOCKED:
             attempt.series.count_blocked(str(settlement.category))
@@ -355,7 +362,7 @@ class Slots:
     def drain(self) -> None:
         """Set `ctx.stopping` for all running handlers."""
         for attempt in list(self.running.values()):
-            attempt.show_stop(None)
+            attempt.ask_to_stop(None)
 
     def cut_off(self) -> None:
         """Cancel the remaining handlers when the shutdown's grace period ends."""
@@ -363,7 +370,7 @@ class Slots:
             attempt.abandon_unstarted()
             attempt.stop_waiting()
             if not attempt.closed:
-                attempt.request_stop(StopReason.SHUTDOWN)
+                attempt.interrupt(StopReason.SHUTDOWN)
 
     async def until(self, fact: Callable[[], bool]) -> None:
         """Wait until `fact()` is true. It is checked whenever an attempt closes or a handler exits."""

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from time import monotonic
 
-from rowlock.store.database import Database
-from rowlock.store.sessions.file_lock import FileLock
-from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
-from rowlock.store.sessions.protocols import PooledSource
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.file_lock import FileLock
+from rowlock.store.protocols import PooledSource
 from rowlock.store.types import Claimed, Peek
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.claim.producer import LeaseClaimer

@@ -20,18 +20,21 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 from logging.handlers import QueueHandler
+from types import MappingProxyType
 from typing import Any, cast
 
 from rowlock.errors import SafeError
 from rowlock.model.attachments import Attachment
-from rowlock.model.context import Context, Middleware, ProcessContext
+from rowlock.model.context import Context, ContextBackend, Middleware, ProcessContext
 from rowlock.model.group_registry import registered_groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.model.steps import AttemptSteps, call_handler
-from rowlock.store.sessions import handler_pool
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
-from rowlock.store.types import Claimed
+from rowlock.model.stop import StopLevel
+from rowlock.store.connections import handler_pool
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.connections.patience import calling_attempt
 from rowlock.worker import this_process
 from rowlock.worker.app_reference import AppReference
 from rowlock.worker.application import AppView
@@ -73,7 +76,7 @@ class Handlers:
         self._from_worker = worker.makefile("rb")
         self._sending = threading.Lock()
         self._calls: queue.SimpleQueue[Call | Flush] = queue.SimpleQueue()
-        self._context: ProcessContext | None = None
+        self._attempt: _ProcessAttempt | None = None
 
     def serve(self) -> None:
         """Import the application, then run the calls that the worker sends."""
@@ -82,7 +85,8 @@ class Handlers:
         while isinstance(call := self._calls.get(), Call):
             # Each call has its own context, so the next one doesn't see the context variables that this one sets.
             ended = _run_for_reply(lambda call=call: contextvars.Context().run(self._run, call))
-            ended, self._context = ended._replace(notes=getattr(self._context, "_notes", ())), None
+            assert self._attempt is not None
+            ended, self._attempt = ended._replace(notes=getattr(self._attempt.context(), "_notes", ())), None
             self._send(ended._replace(memory_mb=memory_mb()) if call.measure_memory else ended)
         # Run the `atexit` functions directly. A normal exit would first wait for threads that handlers left running.
         self._send(_run_for_reply(atexit._run_exitfuncs))  # noqa: SLF001
@@ -105,25 +109,24 @@ class Handlers:
 
     def _run(self, call: Call) -> None:
         job, app = _job(call.job)
-        context = self._context
-        assert context is not None
-        context._connect(lambda attachment: self._forward(context, attachment))  # noqa: SLF001
-        record = call.record
-        here = _ProcessAttempt(app, job, record, context, partial(self._forward, context))
+        here = self._attempt
+        assert here is not None
+        record, context = call.record, here.context()
         current.set(here)
+        calling_attempt.set(here)
         job._knows(record.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
         value = job._decode(record.fingerprint, record.payload)
         handler = partial(call_handler, here, job._caller(app.settings.job.payload_max))
         run = partial(context._run, handler, value)  # noqa: SLF001
-        context._set_arguments(value)  # noqa: SLF001
+        context.arguments = MappingProxyType(value)
         with soft_timeout(job.soft_timeout) as restart:
             here.restart_soft_timeout = restart
             answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
         if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 
-    def _forward(self, context: Context, message: Attachment | Fact) -> None:
-        if context is self._context:  # ignore threads left over from an earlier handler
+    def _forward(self, attempt: _ProcessAttempt, message: Attachment | Fact) -> None:
+        if attempt is self._attempt:  # ignore threads left over from an earlier handler
             self._send(message)
 
     def _listen(self) -> None:
@@ -131,14 +134,14 @@ class Handlers:
             while True:
                 match pickle.load(self._from_worker):  # noqa: S301 - sent by our own worker
                     case Stop(reason):
-                        if self._context is not None:
-                            self._context._stop(reason)  # noqa: SLF001
+                        if (attempt := self._attempt) is not None:
+                            attempt.stop = attempt.stop.after(StopLevel.ASKED, reason)
                     case Ping():
                         self._send(Ended())
                     case Flush() as flush:
                         self._calls.put(flush)
                     case call:
-                        self._context = ProcessContext(**call.context)  # set before a `Stop` message can arrive
+                        self._attempt = _ProcessAttempt(call, self._forward)  # set before a `Stop` message can arrive
                         self._calls.put(call)
         time.sleep(GUARD_S)  # normally the guard kills this process first
         os.killpg(0, signal.SIGKILL)
@@ -150,53 +153,46 @@ class Handlers:
             self._worker.sendall(pickled)
 
 
-class _ProcessAttempt:
+class _ProcessAttempt(ContextBackend[HandlerTransaction]):
     """The part of an attempt that its handler uses in this process. Steps write their own checkpoints from here."""
 
-    ended = None
-    transaction: HandlerTransaction | None = None
+    ended: float | None = None
     steps: AttemptSteps | None = None
 
-    def __init__(
-        self, app: AppView, job: Job[Any, Any], record: Claimed, context: Context, tell_worker: Callable[[Fact], None]
-    ) -> None:
-        self.record = record
-        self.database = context.database
-        self._app = app
-        self._job = job
-        self._context = context
-        self._tell_worker = tell_worker
+    def __init__(self, call: Call, forward: Callable[[_ProcessAttempt, Attachment | Fact], None]) -> None:
+        self.record = call.record
+        self._job_name = call.job
+        self._context = ProcessContext(**call.context, backend=self)
+        self.database = self._context.database
+        self._forward = forward
         self.restart_soft_timeout: Callable[[], None] = lambda: None
         self._opening = threading.Lock()
-        context._allow_steps(self._open_steps)  # noqa: SLF001
 
-    def context(self) -> Context:
+    def context(self) -> ProcessContext:
         return self._context
 
     def fail_from_task(self, error: BaseException) -> None:
         """Do nothing, because a sync handler starts no tasks on the worker's loop."""
 
-    def _open_steps(self, context: Context) -> AttemptSteps:
+    def attach(self, attachment: Attachment) -> None:
+        self._forward(self, attachment)
+
+    def open_steps(self, context: Context) -> AttemptSteps:
         with self._opening:
             if self.steps is None:
-                db = self._app.databases[self.database]
-                handlers = db.per_process(_one_connection)
-                running = RunningJob(
-                    db, self.record, context, handlers, threading.main_thread(), self._join, self._report
-                )
-                self.steps = self._job._open_steps(running)
+                job, app = _job(self._job_name)
+                db = app.databases[self.database]
+                handlers, report = db.per_process(_one_connection), partial(self._report, db)
+                running = RunningJob(db, self.record, context, handlers, threading.main_thread(), self, report)
+                self.steps = job._open_steps(running)
             return self.steps
 
-    def _join(self, transaction: HandlerTransaction | None) -> None:
-        self.transaction = transaction
-        self._context._join(transaction)  # noqa: SLF001
-
-    def _report(self, fact: Fact) -> None:
+    def _report(self, db: Database, fact: Fact) -> None:
         if fact is Fact.CHECKPOINT:
-            now = self._app.databases[self.database].clock.host_now()
-            self._context._restart(1, now + timedelta(milliseconds=self.record.timeout_ms))  # noqa: SLF001
+            self._context.attempt = 1
+            self._context.deadline = db.clock.host_now() + timedelta(milliseconds=self.record.timeout_ms)
             self.restart_soft_timeout()
-        self._tell_worker(fact)
+        self._forward(self, fact)
 
 
 _one_connection = partial(handler_pool.Handlers, size=1)

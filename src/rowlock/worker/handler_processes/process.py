@@ -15,8 +15,8 @@ from time import monotonic
 
 from rowlock.errors import HandlerKilled
 from rowlock.model.attachments import Attachment
-from rowlock.model.context import StopReason
 from rowlock.model.payload.fingerprint import without_marks
+from rowlock.model.stop import StopReason
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.attempts.middleware import name_of
@@ -166,7 +166,7 @@ class HandlerProcess:
                     case Ended() as ended:
                         return ended
                     case Attachment() as attachment if attempt is not None:
-                        attempt.context()._attach(attachment)  # noqa: SLF001
+                        attempt.attach(attachment)
                     case Fact() as fact if attempt is not None:
                         attempt.report(fact)
                     case Logged() as logged:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from rowlock.model.batched import batched
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.lines import Line
 from rowlock.store.jobs.cancel_requests import any_request, cancels_of_running
 from rowlock.store.probes import Probe
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.lease_renewer import snapshot
 from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.query_limiter import Line
 
 
 class Canceller(Service):
     """A service that polls for cancel requests while jobs are running, including during a shutdown."""
 
-    line = Line.POLL  # a busy schema's upkeep would delay a cancel by many polls
+    line = Line.URGENT
     max_idle_pause_s = 0.0
 
     def __init__(self, db: Database, health: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:
@@ -38,6 +38,6 @@ class Canceller(Service):
         attempts = {attempt.id: attempt for attempt in snapshot(self._held) if attempt.awaits_cancel}
         ids, max_batch = list(attempts), self.db.dialect.max_batch
         for part in batched(ids, max_batch):
-            for id_, may_be_undone in (await self.query(self.db.aread(cancels_of_running, part))).items():
-                attempts[id_].cancel(may_be_undone=may_be_undone)
+            for id_, kind in (await self.query(self.db.aread(cancels_of_running, part))).items():
+                attempts[id_].cancel(kind)
         return self._poll_s

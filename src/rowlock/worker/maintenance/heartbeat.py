@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs.rescue import free
 from rowlock.store.workers import in_namespace, write_alive, write_end
 from rowlock.worker import liveness, this_process

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.history import Counters, add
 from rowlock.store.lease_clock import monotonic
 from rowlock.worker.background_service import Service

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from rowlock.model.validation import counted
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue
 from rowlock.store.probes import Probe

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rowlock.databases import current_schema
 from rowlock.model.context import Context, Middleware, headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, with_headers
 from rowlock.model.job import Call
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import ErrorCategory, State
+from rowlock.store.connections.registry import current_schema
 from rowlock.store.types import MovedJob
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.metrics import Meter, Tally

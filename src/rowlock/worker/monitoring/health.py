@@ -83,6 +83,10 @@ class Beat:
         self.error_at = time.time()
         self.error = error if isinstance(error, str) else describe_error(error, location=False)
 
+    def note_wait(self) -> None:
+        """Record that the loop is waiting for another loop. It can become overdue that way, but not stuck."""
+        self.late_after = max(self.late_after, time.monotonic())
+
     def end(self) -> None:
         """Expect no more heartbeats. A shutdown ends some loops long before the others."""
         self.late_after = float("inf")

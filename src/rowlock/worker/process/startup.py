@@ -14,12 +14,12 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.green_threads import patched_by
+from rowlock.store.connections.targets import given_engines
 from rowlock.store.driver_errors import where
-from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
-from rowlock.store.targets import given_engines
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals

@@ -106,6 +106,18 @@ class Tasks(TestCase):  # contract: G1
         assert [app.jobs.get(id).state for id in ids] == ["cancelled", "dead"]
         assert sorted(texts()) == ["released", "released async", "reserved 1"]
 
+    def test_the_point_of_no_return_and_an_early_return(self):  # contract: U12, U25
+        id = int(tasks.deliver.enqueue().id)
+        drain()
+        assert app.jobs.cancel(state="pending").refused == 1
+        advance(days=2)
+        with mock.patch.object(tasks, "changed", [True]), suppress(Exception):
+            drain()
+        assert app.jobs.get(id).error_class == "rowlock.errors.StepError"
+        app.jobs.replay(id)
+        drain()
+        assert texts() == ["shipped"]
+
     def test_changed_code(self):  # contract: U12, U24
         ids = [int(tasks.renamed.enqueue().id)]
         drain()

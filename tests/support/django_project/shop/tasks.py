@@ -233,6 +233,17 @@ async def areserve():
     await ctx.astep("reserve", write_nothing)
 
 
+@task
+def deliver():
+    ctx = rowlock.current_context()
+    if changed:
+        return
+    ctx.add_compensation("release", write.prepare("released"))
+    ctx.point_of_no_return()
+    ctx.sleep("rest", "1d")
+    ctx.step("ship", write.call, "shipped")
+
+
 async def write_nothing():
     raise rowlock.Dead("out of stock")
 

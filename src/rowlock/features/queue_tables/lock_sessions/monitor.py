@@ -6,19 +6,24 @@ connection or blocking the event loop. When the server ends a connection, it rel
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
+from time import monotonic
 from typing import Any, NamedTuple
 
 from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
 from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.driver.trust import Trust
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import ServiceHealth
 
 PACE_S = 0.75
 QUERY_TIMEOUT_S = 0.75
+PATIENT_S = 300.0
+"""For this long after a slow check, checks get the usual query timeout, because each timeout costs a login."""
 
 
 class Monitored(NamedTuple):
@@ -35,7 +40,9 @@ class SessionMonitor(Service):
     pace_s = longest_backoff_s = PACE_S
 
     def __init__(self, db: Database, health: ServiceHealth, tables: Sequence[Monitored]) -> None:
-        super().__init__(db.clone(), health)
+        super().__init__(db.with_own_pool(1, wait_ms=db.wait_ms), health)
+        self.db.trust = Trust()  # a timeout this short says nothing about the worker's other connections
+        self._patient_until = 0.0
         self._tables = tables
 
     @property
@@ -45,6 +52,28 @@ class SessionMonitor(Service):
 
     async def work(self) -> float:
         """Check all sessions with one query."""
+        if not (sessions := self._uncut_sessions()):
+            return self.pace_s
+        sent_at, watch = monotonic(), asyncio.create_task(self._watch_sockets())
+        try:
+            timeout_s = None if sent_at < self._patient_until else QUERY_TIMEOUT_S
+            there = await self.query(self.db.aread(_among, list(sessions)), timeout_s)
+        finally:
+            watch.cancel()
+            if monotonic() - sent_at > QUERY_TIMEOUT_S / 2:
+                self._patient_until = monotonic() + PATIENT_S
+        for number, (table, session) in sessions.items():
+            if number not in there:
+                _mark_lost(table, session)
+        return self.pace_s
+
+    async def _watch_sockets(self) -> None:
+        while True:
+            await asyncio.sleep(self.pace_s)
+            self._uncut_sessions()
+
+    def _uncut_sessions(self) -> dict[Any, tuple[Monitored, Session]]:
+        """Return the sessions by their ids. Mark those as lost whose socket the server has closed."""
         sessions: dict[Any, tuple[Monitored, Session]] = {}
         for table in self._tables:
             for session in tuple(table.connections.in_use):
@@ -54,12 +83,7 @@ class SessionMonitor(Service):
                     _mark_lost(table, session)
                 else:
                     sessions[session.held.session_id] = table, session
-        if sessions:
-            there = await self.query(self.db.aread(_among, list(sessions)), QUERY_TIMEOUT_S)
-            for number, (table, session) in sessions.items():
-                if number not in there:
-                    _mark_lost(table, session)
-        return self.pace_s
+        return sessions
 
     async def close(self) -> None:
         """Close the connection."""

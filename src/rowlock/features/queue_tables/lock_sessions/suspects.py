@@ -15,7 +15,7 @@ from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.suspects import Admit, suspicion
 from rowlock.model.validation import counted
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
 from rowlock.store.types import Claimed, MovedJob
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.monitoring.error_log import log

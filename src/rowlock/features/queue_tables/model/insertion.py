@@ -56,7 +56,7 @@ def insertion(
 def check_connection(connection: object, *, is_async: bool, what: str) -> None:
     """Raise `ConnectionTypeError` unless this is a sync or an async connection, as wanted."""
     run = getattr(connection, "execute", None)
-    if run is None or iscoroutinefunction(run) is not is_async:
+    if not hasattr(connection, "scalars") or iscoroutinefunction(run) is not is_async:
         raise ConnectionTypeError(
             f"{what}() can't use a connection of type {type(connection).__name__}. Use insert() with a SQLAlchemy "
             "Session or Connection, and ainsert() with an AsyncSession or AsyncConnection."

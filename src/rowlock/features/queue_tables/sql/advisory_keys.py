@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 
 def try_key(conn: Connection, db: SqlContext, key: str) -> bool:

@@ -24,8 +24,8 @@ from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement
 from rowlock.model.suspects import Admit
-from rowlock.store.db import SqlContext
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, MovedJob, SettleResult
 
 

@@ -20,8 +20,8 @@ from rowlock.features.queue_tables.sql.fifo import first_of_group
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.suspects import Suspicion
-from rowlock.store.db import SqlContext, database_now
-from rowlock.store.sessions.protocols import NO_CAP, Skip, Values
+from rowlock.store.protocols import NO_CAP, Skip, Values
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed, Peek
 
 MAX_SKIPPED = 512

@@ -18,8 +18,8 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.features.queue_tables.sql.time_precision import aware, passed
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count
-from rowlock.store.db import SqlContext, savepoint
 from rowlock.store.dialects.base import fetch
+from rowlock.store.sql_context import SqlContext, savepoint
 
 MAX_GROUPS = 100
 """The number of a FIFO's delayed groups that are checked."""

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.time_precision import now_for
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 MAX_LEVELS = 24
 """The maximum number of distinct priorities to probe separately. Above this, claims use one ordered scan."""

@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import passed
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 
 def first_of_group(db: SqlContext, queue: TableQueue) -> Iterator[ColumnElement[bool]]:

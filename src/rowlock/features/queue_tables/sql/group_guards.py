@@ -14,8 +14,8 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.sql import candidates
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.db import SqlContext
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext
 
 
 def lock_rows(

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy import Column
@@ -21,11 +22,11 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware, rounded_up
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, MovedJob, Peek, Renewal, SettleResult
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.store.types import JOINED, WHOLE, Claimed, ClaimTicket, LeaseRef, MovedJob, Peek, Renewal, SettleResult
 
 
 class _LeaseIdentity(NamedTuple):
@@ -47,6 +48,8 @@ class LeasedRows:
         self._attempt = queue.column("attempt")
         self._deadlines: dict[str, _LeaseIdentity] = {}
         """The identifying values of each lease, by in-memory token. Used only without a token column."""
+        self._sent = WeakKeyDictionary[ClaimTicket, list[Claimed]]()
+        self.lease_range_s = queue.timing.lease_ms / 1000, queue.timing.lease_ms / 1000
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether there is something to claim, with one read."""
@@ -80,14 +83,26 @@ class LeasedRows:
             self.queue.claiming_ids = ids
             changes |= settle.claim_changes(self.queue)
             conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
-        records = [
-            claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now)._replace(leased_at=leased_at) for row in rows
-        ]
-        if self._token is None:
-            self.forget([token for token in tuple(self._deadlines) if not self.queue.is_running(token)])
-            own = (_LeaseIdentity((deadline,), self._next(row)) for row in rows)
-            self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
+            # Remember the rows before the commit, because its response may be lost.
+            read = (claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows)
+            records = [record._replace(leased_at=leased_at) for record in read]
+            if self._token is None:
+                sent = {record.token for each in self._sent.values() for record in each}
+                self.forget([token for token in set(self._deadlines) - sent if not self.queue.is_running(token)])
+                own = (_LeaseIdentity((deadline,), self._next(row)) for row in rows)
+                self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
+            # If this claim is rolled back, another worker's can write the same deadline in whole seconds.
+            if skip.ticket and (self._token is not None or self.queue.unit(conn, db, self._lease).seconds == 0):
+                skip.ticket.is_used, self._sent[skip.ticket] = True, records
         return records
+
+    def find_claimed(self, conn: Connection, db: SqlContext, tickets: Sequence[ClaimTicket]) -> list[list[Claimed]]:
+        """Return the rows that each of these claims holds. They are read by id, because tokens have no index."""
+        claims = [self._sent[ticket] for ticket in tickets]
+        rows = conn.execute(self._select_leases(db, [each.id for claim in claims for each in claim])).all()
+        now = candidates.now_of(conn, db, rows)
+        held = [self._valid_among(rows, {each.id: each.token for each in claim}, now) for claim in claims]
+        return [[each for each in claim if each.id in ids] for claim, ids in zip(claims, held, strict=True)]
 
     def settle(
         self,
@@ -198,7 +213,8 @@ class LeasedRows:
         return {
             row.rl_id
             for row in rows
-            if (until := aware(row.rl_lease)) is not None
+            if row.rl_id in tokens
+            and (until := aware(row.rl_lease)) is not None
             and until > now
             and self._is_mine(tokens[row.rl_id], until, row.rl_token, row.rl_attempt)
         }

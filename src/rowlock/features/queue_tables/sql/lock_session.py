@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from rowlock.errors import DatabaseUnavailable
@@ -20,14 +20,14 @@ from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
-from rowlock.store import engines
-from rowlock.store.db import SqlContext
+from rowlock.store.connections import engines
+from rowlock.store.connections.driver.interrupts import cancellable
+from rowlock.store.connections.engines import is_cut
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.driver_errors import is_outage, translated
-from rowlock.store.engines import is_cut
-from rowlock.store.interrupts import cancellable
-from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import JOINED, Claimed, MovedJob, SettleResult
 
 SESSION_ID_KEY = "rowlock_session"
@@ -132,7 +132,7 @@ class LockSession(HandlerTransaction):
                 if self._is_gone(error):
                     raise
                 self.sync.rollback()
-                if not refused and not self._is_transient(error):
+                if not refused and not self.db.dialect.errors.is_transient(error):
                     log.warning(
                         "row %s (%r): the database refused to save its outcome '%s' (%s). Rowlock will try again in "
                         "%g s. Check the table's constraints and triggers.",
@@ -147,11 +147,6 @@ class LockSession(HandlerTransaction):
             else:
                 return SettleResult.REFUSED if refused else result
         return SettleResult.REFUSED if refused else SettleResult.LOST
-
-    def _is_transient(self, error: SQLAlchemyError) -> bool:
-        """Whether the error is a deadlock or a lock timeout, so that the next try may work."""
-        dialect = self.db.dialect
-        return isinstance(error, DBAPIError) and dialect.errors.is_transient(error)
 
     def _settle_and_commit(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         with self._joined():

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.db import SqlContext
-from rowlock.store.sessions.protocols import RecordSource
+from rowlock.store.protocols import RecordSource
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, MovedJob
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 
 MAX_PROBES = 8
 
@@ -13,6 +13,7 @@ MAX_PROBES = 8
 def changes_sessions(db: Database) -> bool:
     """Return whether two connections can share a database session, so that its locks don't protect anything."""
     with ExitStack() as stack:
+        stack.callback(db.close)  # the worker has no other use for these connections
         one = stack.enter_context(db.engine().connect())
         mine = table_dialect(db).session_id(one)
         for _ in range(MAX_PROBES):

@@ -15,9 +15,9 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement, retry_later
-from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import JOINED, WHOLE, Claimed
 
 T = TypeVar("T")

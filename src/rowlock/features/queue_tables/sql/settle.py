@@ -16,8 +16,8 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import MICROSECOND, rounded_up
 from rowlock.model.durations import MILLISECOND
 from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import MovedJob
 
 

@@ -18,8 +18,8 @@ from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
-from rowlock.store.db import SqlContext, database_now
-from rowlock.store.sessions.protocols import Skip
+from rowlock.store.protocols import Skip
+from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult
 
 SKIP_SUSPECT_S = 0.25

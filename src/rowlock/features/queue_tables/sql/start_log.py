@@ -15,8 +15,8 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.settlement import Settlement, State
 from rowlock.model.suspects import Suspicion, suspicion
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest
+from rowlock.store.sql_context import SqlContext
 
 SHOWN = 255
 

@@ -15,8 +15,8 @@ from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.row_errors import is_refusal, unit
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, unavailable
+from rowlock.store.sql_context import SqlContext
 
 
 def prepare(conn: Connection, db: SqlContext, queue: TableQueue) -> None:

@@ -28,10 +28,10 @@ from rowlock.model.columns import underlying_type
 from rowlock.model.suspects import Suspicion
 from rowlock.model.validation import shown
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
+from rowlock.store.protocols import Skip, Values
 from rowlock.store.row_format import log_unreadable
-from rowlock.store.sessions.protocols import Skip, Values
+from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
 
@@ -56,6 +56,7 @@ class TableQueue:
         self.fifo = subscription.fifo
         self._roles = subscription.table.roles
         self._db = db
+        self._held: Collection[str] = ()
         self._in_work: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
         self.statements = Statements()
         self._units: dict[str, timedelta] = {}
@@ -284,8 +285,8 @@ class TableQueue:
         self._in_work[token] = (id_, values)
 
     def is_running(self, token: str) -> bool:
-        """Return whether this claim's record was running at the last call of `to_skip`, or was claimed since."""
-        return token in self._in_work
+        """Return whether this claim's record is held, or was claimed since the last call of `to_skip`."""
+        return token in self._in_work or token in self._held
 
     def running_ids(self) -> set[Any]:
         """Return the ids that were running at the last call of `to_skip`, or were claimed since."""
@@ -293,6 +294,7 @@ class TableQueue:
 
     def to_skip(self, tokens: Collection[str]) -> Skip:
         """Return the rows that the next claim must skip: delayed, running, or sharing a key with a running row."""
+        self._held = tokens
         skip = Skip(self.delays.ids(), [set[Values]() for _ in self.mutex_keys])
         for token in [token for token in list(self._in_work) if token not in tokens]:
             del self._in_work[token]

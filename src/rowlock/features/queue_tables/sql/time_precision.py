@@ -10,8 +10,8 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
+from rowlock.store.sql_context import SqlContext
 
 MICROSECOND = timedelta(microseconds=1)
 _SAMPLES = {

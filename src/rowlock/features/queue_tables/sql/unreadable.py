@@ -14,8 +14,8 @@ from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, rea
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.batched import batched
 from rowlock.model.validation import shown
-from rowlock.store.db import SqlContext, savepoint
 from rowlock.store.row_format import MAX_CHECKED
+from rowlock.store.sql_context import SqlContext, savepoint
 
 
 def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlContext, max_rows: int) -> list[str]:

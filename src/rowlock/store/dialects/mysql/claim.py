@@ -9,7 +9,6 @@ second changes them and commits.
 
 from __future__ import annotations
 
-import secrets
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -17,7 +16,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
-from rowlock.store import direct
+from rowlock.store.connections.driver import direct
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
@@ -72,7 +71,7 @@ class ClaimHooks(Dialect):
     ) -> ClaimResult:
         if source.by_version or db.in_transaction(conn):
             return super().claim(conn, db, source, limit, suspects, also)
-        now, nonce, window = self.scan_now(db), secrets.token_hex(12), limit + SPARE_CANDIDATES
+        now, nonce, window = self.scan_now(db), source.use_nonce(), limit + SPARE_CANDIDATES
         params = parameters(db, source, [READY]) | {"nonce": nonce, "claimed_by": source.claimed_by}
         params |= {"limit": limit, "limit0": window, "last": window - 1}
         front = claim_queries.candidates(1, self.due_hint, now, suspects=suspects)
@@ -107,7 +106,7 @@ class ClaimHooks(Dialect):
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
-        nonce, claimed = secrets.token_hex(12), list[Claimed]()
+        nonce, claimed = source.use_nonce(), list[Claimed]()
         ids = deque(each.id for each in candidates)
         while ids and (needed := limit - len(claimed)):
             # The SELECT locks rows in id order up to its LIMIT. So add extra candidates, in case some are locked, only

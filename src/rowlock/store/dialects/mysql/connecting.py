@@ -20,7 +20,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store import sockets
+from rowlock.store.connections.driver import sockets
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator
 from contextlib import closing, contextmanager
 from typing import Any, ClassVar
@@ -10,11 +11,11 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 
 from rowlock.errors import UnsupportedDatabase
+from rowlock.store.connections.driver.direct import OWN
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.mysql import connecting, server
 from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
-from rowlock.store.direct import OWN
 from rowlock.store.types import DialectContext
 
 _LIMITED = "rowlock_limited"
@@ -94,6 +95,11 @@ class MySQLConnector(DialectPart, ConnectorHooks):
         )
         cursor.close()
 
+    def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:
+        cursor, wait_s = connection.cursor(), max(1, math.ceil(wait_ms / 1000))
+        cursor.execute(f"SET SESSION lock_wait_timeout = {wait_s}, innodb_lock_wait_timeout = {wait_s}")
+        cursor.close()
+
     def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:
         # MySQL has one limit for all idle sessions. Restoring it after each transaction would double the round trips.
         # So the server also closes this connection in its pool, which notices that at the next checkout.
@@ -103,7 +109,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     @contextmanager
     def table_lock_timeout(self, conn: Connection, db: DialectContext) -> Generator[None]:
-        # The default is a day or more. Don't lower it for the whole session, or commits could fail during a backup.
+        # The default is a day or more. Don't lower it for a caller's session, or commits could fail during a backup.
         conn.exec_driver_sql(f"SET SESSION lock_wait_timeout = {_wait_s(db)}")
         try:
             yield

@@ -59,7 +59,7 @@ def _claimable(now: str) -> str:
 def _claimed_columns(now: str) -> str:
     """Return what a claim reads of a job. `attempt` is already incremented."""
     return f"""t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt,
-       t.max_attempts, t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, t.suspicion,
+       t.max_attempts, t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, t.suspicion, t.checkpoint_at,
        TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us"""
 
 

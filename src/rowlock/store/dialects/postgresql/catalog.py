@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from datetime import timedelta
 from typing import ClassVar
 
 from sqlalchemy import text
@@ -9,9 +11,27 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import Dialect, DialectPart
 from rowlock.store.dialects.catalog import CatalogHooks
-from rowlock.store.dialects.ddl import Ddl, PostgreSQLDdl
+from rowlock.store.dialects.ddl import VACUUM_THRESHOLD, Ddl, PostgreSQLDdl
 from rowlock.store.dialects.online_ddl import OnlineDdl, PostgreSQLOnlineDdl
 from rowlock.store.types import DialectContext, cached_text
+
+# Each new snapshot is as old as the oldest writer in any database, so on a tie that writer is the cause.
+# Slots, standbys and other roles' sessions show no time. They count if dead rows have outlived autovacuum's last run.
+_VACUUM_BLOCKER = text(f"""
+WITH holder(name, xids, since, own_xids) AS (
+  SELECT format(CASE WHEN datid IS NULL THEN 'the standby of session %s' ELSE 'the transaction of session %s' END, pid)
+         || coalesce(' (' || nullif(application_name, '') || ')', ''),
+         greatest(age(backend_xid), age(backend_xmin)), xact_start, age(backend_xid)
+    FROM pg_stat_activity WHERE (datname = current_database() OR datid IS NULL OR backend_xid IS NOT NULL)
+     AND pid <> pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+  UNION ALL SELECT format('the replication slot %L', slot_name), age(xmin), NULL, NULL FROM pg_replication_slots
+  UNION ALL SELECT format('the prepared transaction %L', gid), age(transaction), prepared, age(transaction)
+    FROM pg_prepared_xacts)
+SELECT name FROM holder, pg_stat_user_tables
+ WHERE relname = ANY(:tables) AND n_dead_tup >= {VACUUM_THRESHOLD} AND xids > 0
+   AND coalesce(since < now() - CAST(:age AS interval),
+                xids >= 100 AND n_dead_tup - n_mod_since_analyze >= {VACUUM_THRESHOLD})
+ ORDER BY xids DESC, own_xids DESC NULLS LAST LIMIT 1""")
 
 
 class PostgreSQLCatalog(DialectPart, CatalogHooks):
@@ -36,6 +56,9 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
         return conn.execute(
             cached_text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.dialect.in_schema(db, table)}
         ).scalar_one()
+
+    def vacuum_blocker(self, conn: Connection, tables: Sequence[str], min_age: timedelta) -> str | None:
+        return conn.scalar(_VACUUM_BLOCKER, {"tables": list(tables), "age": min_age})
 
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql("SET LOCAL lock_timeout = '60s'")

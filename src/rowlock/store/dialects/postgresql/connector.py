@@ -121,6 +121,10 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     def on_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _own_settings(db.wait_ms, self.session_overrides, local=False))
 
+    def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:
+        if wait_ms < db.wait_ms:
+            set_in_session(connection, db, _own_settings(wait_ms, self.session_overrides, local=False))
+
     read_only_query: ClassVar[str | None] = "SELECT pg_catalog.pg_is_in_recovery()"
     has_transaction_poolers: ClassVar[bool] = True
 

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
 
-from rowlock.store import direct
+from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import DialectPart, fetch
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.postgresql import queries as sql

@@ -8,16 +8,8 @@ from functools import lru_cache
 from typing import Any
 
 from rowlock.model.suspects import Admit
-from rowlock.store.dialects.claim_queries import (
-    BY_VERSION,
-    LEASE_MS,
-    NOT_PAUSED,
-    VERSION_QUEUE,
-    VERSIONS,
-    pending,
-    runnable,
-)
-from rowlock.store.types import IS_CANCELLED, LIMITED, PARAMETERS, READY, UNPARK, NewJob, Records
+from rowlock.store.dialects.claim_queries import BY_VERSION, LEASE_MS, NOT_PAUSED, VERSIONS, pending, runnable
+from rowlock.store.types import HOLDS_KEY, IS_CANCELLED, LIMITED, PARAMETERS, READY, UNPARK, NewJob, Records
 
 _TYPES = {"instant": "timestamptz"}
 Ending = Callable[[str, str], str]
@@ -45,7 +37,7 @@ def claim(now: str, suspects: Admit, end: Ending | None = None, *, by_version: b
         chosen = f"{chosen} WHERE suspicion = 0 UNION ALL ({chosen} WHERE suspicion > 0 LIMIT 1)"
     if by_version:
         ready = f"""{BY_VERSION} AND t.job = known.job AND t.fingerprint = known.fingerprint
-      AND {VERSION_QUEUE} = :queue AND t.wait_key = '{READY}'"""
+      AND t.queue = :queue AND t.wait_key = '{READY}'"""
     level = f"""level AS (
   (SELECT t.priority, t.run_at FROM rowlock_job t
     WHERE {ready}
@@ -98,7 +90,7 @@ def _start(ids: str, now: str) -> str:
             {LEASE_MS}
  WHERE t.id = ANY(ARRAY({ids}))
 RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
-          t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited, t.suspicion,
+          t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited, t.suspicion, t.checkpoint_at,
           {IS_CANCELLED} AS cancelled"""
 
 
@@ -169,8 +161,8 @@ RETURNING t.id"""
 _INSERT = """
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, nonce, created_at, expires_at{more})"""
-ON_KEY_CONFLICT = """
-    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING"""
+ON_KEY_CONFLICT = f"""
+    ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING"""
 _RETURNING = "\nRETURNING nonce, id"
 
 
@@ -251,12 +243,12 @@ def array_text(values: Iterable[object]) -> str:
     return "{" + ",".join(parts) + "}"
 
 
-FIND_ACTIVE = """
+FIND_ACTIVE = f"""
 SELECT found.key, found.id, found.state
   FROM unnest(CAST(:jobs AS text[])) AS j(job) CROSS JOIN unnest(CAST(:keys AS text[])) AS k(key)
  CROSS JOIN LATERAL (
    SELECT t.key, t.id, t.state FROM rowlock_job t
-    WHERE t.job = j.job AND t.key = k.key AND t.state IN ('pending', 'running') AND t.key IS NOT NULL LIMIT 1) found"""
+    WHERE t.job = j.job AND t.key = k.key AND {HOLDS_KEY} AND t.key IS NOT NULL LIMIT 1) found"""
 """The query for active jobs by key, with one index lookup per key.
 
 With stale statistics, `key = ANY(…)` would scan all keys of the job.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
 from datetime import datetime
 from itertools import islice, zip_longest
@@ -11,7 +10,7 @@ from typing import Any, ClassVar
 from sqlalchemy import ColumnElement, Text, literal_column
 from sqlalchemy.engine import Connection
 
-from rowlock.store import direct
+from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.sqlite import queries as sql
@@ -85,7 +84,7 @@ class SQLite(Dialect):
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         leased_at = monotonic()
-        params = parameters(db, source) | {"nonce": secrets.token_hex(12), "claimed_by": source.claimed_by}
+        params = parameters(db, source) | {"nonce": source.use_nonce(), "claimed_by": source.claimed_by}
         given = {f"given{n}": name for n, name in enumerate(source.given_leases)}
         params |= {"margin_ms": source.lease_margin_ms, **given}
         now = from_text(params["rl_now"])

@@ -9,10 +9,11 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.store import direct
+from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.types import (
+    HOLDS_KEY,
     DialectContext,
     Found,
     Inserted,
@@ -69,7 +70,7 @@ class SQLiteEnqueue(EnqueueHooks):
             marks = [",".join("?" * len(jobs)), ",".join("?" * len(part))]
             rows = conn.exec_driver_sql(
                 f"SELECT key, id, state FROM rowlock_job WHERE job IN ({marks[0]}) AND key IN ({marks[1]})"
-                " AND state IN ('pending', 'running') AND key IS NOT NULL",
+                f" AND {HOLDS_KEY} AND key IS NOT NULL",
                 (*jobs, *part),
             )
             found += [KeyedJob(row.key, row.id, row.state) for row in rows]

@@ -10,7 +10,7 @@ from typing import Any
 from rowlock.model.durations import whole_ms
 from rowlock.model.job_options import TIMEOUT_MAX
 from rowlock.store.dialects.claim_queries import LEASE_MS, runnable
-from rowlock.store.types import UNPARK, Records
+from rowlock.store.types import HOLDS_KEY, UNPARK, Records
 from rowlock.store.utc_datetime import from_text, to_text
 
 
@@ -47,6 +47,7 @@ UPDATE rowlock_job AS t NOT INDEXED
    AND {runnable(":rl_now")}
 RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
           max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token, suspicion,
+          CAST(checkpoint_at AS BLOB) AS checkpoint_at,
           {covering_ms} AS covering_ms, id IN (SELECT k.id FROM rowlock_cancel k) AS cancelled"""
 
 
@@ -102,7 +103,7 @@ INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state,
                          timeout_ms, headers, nonce, created_at,
                          expires_at{", lock_name, limit_name, wait_key" if limited else ""})
 VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?, ?{", ?, ?, ?" if limited else ""})
-    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING
+    ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING
 {"RETURNING nonce, id" if one else ""}"""
 
 

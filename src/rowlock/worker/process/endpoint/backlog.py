@@ -15,9 +15,9 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import Phase, State
 from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
-from rowlock.store.database import Database
-from rowlock.store.db import with_lock_timeout
-from rowlock.store.jobs import endings
+from rowlock.store.connections.database import Database
+from rowlock.store.jobs import sagas
+from rowlock.store.sql_context import with_lock_timeout
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import describe_error, log, log_failure
@@ -77,14 +77,14 @@ class Backlog:
         live = {name: readings[name].workers for name in up if name in readings}
         found = [count for each in readings.values() for count in each.counts]
         queues = {queue for name in readings for queue in self._queues.get(name, ())}
-        owing = dict.fromkeys(live, 0)
+        stopped = dict.fromkeys(live, 0)
         for name, each in readings.items():
-            owing[databases[name].declared_name] += each.uncompensated
+            stopped[databases[name].declared_name] += each.uncompensated
         return [
             *metrics_of(found, queues),
             gauge("rowlock_database_up", "Whether the jobs of a database can be counted", "database", up),
             gauge("rowlock_workers", "Worker processes with a recent heartbeat", "database", live),
-            gauge("rowlock_uncompensated_jobs", "Dead or blocked jobs with compensations left", "database", owing),
+            gauge("rowlock_uncompensated_jobs", "Dead or blocked sagas", "database", stopped),
             *_tenant_metrics([name for name in databases if name not in up], readings),
         ]
 
@@ -116,7 +116,7 @@ class Backlog:
 
 def _read(conn: Connection, db: Database) -> _Reading:
     alive = 0 if db.tenant is not None else sum(each.is_alive for each in workers.list_(conn, db))
-    return _Reading(list(counts(conn, db, STATES)), alive, endings.uncompensated(conn, db)[0])
+    return _Reading(list(counts(conn, db, STATES)), alive, sagas.stopped(conn, db)[0])
 
 
 def _tenant_metrics(tenants: Collection[str], readings: Mapping[str, _Reading]) -> list[Metric]:

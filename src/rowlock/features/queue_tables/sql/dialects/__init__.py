@@ -6,8 +6,8 @@ from rowlock.features.queue_tables.sql.dialects.base import TableDialect
 from rowlock.features.queue_tables.sql.dialects.mysql import MySQLTables
 from rowlock.features.queue_tables.sql.dialects.postgresql import PostgreSQLTables
 from rowlock.features.queue_tables.sql.dialects.sqlite import SQLiteTables
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.sql_context import SqlContext
 
 _BY_NAME: dict[str, TableDialect] = {
     "postgresql": PostgreSQLTables(),

@@ -10,8 +10,8 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import AS_STORED
+from rowlock.store.sql_context import SqlContext
 
 
 class TableDialect:

@@ -12,8 +12,8 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import OperationalError
 
 from rowlock.features.queue_tables.sql.dialects.base import STARTS, TableDialect, starts_of
-from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import Dialect, digest
+from rowlock.store.sql_context import SqlContext
 
 NAME_LENGTH = 64
 """The max length of a lock name."""

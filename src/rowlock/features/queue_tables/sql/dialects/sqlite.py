@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
 
 from rowlock.features.queue_tables.sql.dialects.base import TableDialect
-from rowlock.store.db import SqlContext
+from rowlock.store.sql_context import SqlContext
 
 
 class SQLiteTables(TableDialect):

@@ -1,0 +1,52 @@
+"""Whether and why a handler has to stop."""
+
+from __future__ import annotations
+
+from enum import IntEnum, StrEnum, auto
+from typing import NamedTuple
+
+
+class StopReason(StrEnum):
+    """Why a handler has to stop."""
+
+    SHUTDOWN = "shutdown"
+    CANCELLED = "cancelled"
+    LOST = "lost"
+    DEADLINE = "deadline"
+
+
+class CancelKind(StrEnum):
+    """What the database knows about a cancel request. It decides whether the handler is interrupted."""
+
+    PLAIN = "plain"
+    IN_SAGA = "in saga"
+    """The job is a saga, or descends from one."""
+    FORCED = "forced"
+    """The job, or the saga that it descends from, was cancelled with `force`."""
+
+
+class StopLevel(IntEnum):
+    """How far the worker has gone to stop a handler."""
+
+    NONE = auto()
+    ASKED = auto()
+    """`ctx.stopping` is set, and the handler runs on."""
+    INTERRUPTED = auto()
+    """The handler's task is cancelled, or its process is killed. A thread can't be interrupted."""
+    OVERRAN = auto()
+    """The handler has outlived its grace period, and the timeout is already reported."""
+
+
+class Stop(NamedTuple):
+    """The stop requests that a handler has got. It is immutable, so other threads never see half of a change."""
+
+    level: StopLevel = StopLevel.NONE
+    reason: StopReason | None = None
+    """None during a shutdown's grace period, when the handler may still finish."""
+    cancelled: bool = False
+    """Whether any request was a cancel, even if another reason came first."""
+
+    def after(self, level: StopLevel, reason: StopReason | None = None) -> Stop:
+        """Return the value after one more request. The level only rises, and only `LOST` replaces the first reason."""
+        shown = reason if self.reason is None or reason is StopReason.LOST else self.reason
+        return Stop(max(self.level, level), shown, self.cancelled or reason is StopReason.CANCELLED)

@@ -1,0 +1,276 @@
+"""Choose the transaction that a write joins, and run the write in it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError, InvalidRequestError, UnboundExecutionError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, scoped_session
+
+from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse, WrongDatabase
+from rowlock.model.intact import intact
+from rowlock.model.job import AsyncDriverConnection, DriverConnection
+from rowlock.store.connections import operation as operate
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.driver.interrupts import cancellable
+from rowlock.store.connections.operation import CHANGE, ENQUEUE, Operation
+from rowlock.store.dialects.drivers import driver_of
+from rowlock.store.driver_errors import inactive_transaction_error
+
+if TYPE_CHECKING:
+    from rowlock.store.connections.handler_transaction import HandlerTransaction
+
+T = TypeVar("T")
+
+Sync: TypeAlias = Session | scoped_session[Any] | Connection | DriverConnection
+Async: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection | AsyncDriverConnection
+AMBIENT = object()
+"""Stands for a web framework's transaction if one is open, and otherwise for a short one of Rowlock's own."""
+
+_SYNC: tuple[type[Any], ...] = (Session, scoped_session, Connection)
+_ASYNC: tuple[type[Any], ...] = (AsyncSession, async_scoped_session, AsyncConnection)
+_ACCEPTED = (
+    "Sync calls take a SQLAlchemy Session, scoped_session or Connection, and async calls take an AsyncSession, "
+    "async_scoped_session or AsyncConnection. All but app.batch also take a connection of psycopg, asyncpg, psycopg2, "
+    "PyMySQL, mysqlclient or sqlite3."
+)
+_THREAD_POOLS = ("anyio.", "starlette.concurrency", "trio.", "concurrent.futures.")
+"""Modules that run each call in a context of its own. Context variables that the call sets are lost."""
+
+
+class _Bound:
+    """One `bind` block. Tasks started in it keep a reference after it exits, so they must check `ended`."""
+
+    def __init__(self, connection: object, outer: _Bound | None) -> None:
+        self.connection = connection
+        self.outer = outer
+        self.ended = False
+
+    def end(self) -> None:
+        self.ended = True
+
+
+class Binding:
+    """The transactions that an application's writes can join. `of_handler` returns a transactional handler's."""
+
+    def __init__(self, of_handler: Callable[[], HandlerTransaction | None]) -> None:
+        self._of_handler = of_handler
+        self._variable: ContextVar[_Bound | None] = ContextVar("rowlock_bound", default=None)
+
+    @intact
+    @contextmanager
+    def bind(self, connection: object, who: str = "app.bind") -> Generator[None]:
+        """Bind a connection for the block. Raises ConnectionTypeError, TransactionMisuse."""
+        if not isinstance(connection, _SYNC + _ASYNC) and driver_of(connection) is None:
+            raise _refused(connection, who)
+        refuse_thread_pool(who, "join the transaction")
+        outer = self._variable.get()
+        bound = _Bound(connection, outer)
+        self._variable.set(bound)
+        try:
+            yield
+        finally:
+            bound.end()
+            # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its original context. Also, a generator
+            # can be closed inside another `bind` block, whose binding must stay.
+            if self._variable.get() is bound:
+                self._variable.set(outer)
+
+    def current(self) -> object:
+        """Return the innermost bound connection whose block has not ended."""
+        bound = self._variable.get()
+        while bound is not None and bound.ended:
+            bound = bound.outer
+        return None if bound is None else bound.connection
+
+    def choose(self, db: Database, connection: object, *, detached: bool, who: str) -> Any:
+        """Return the connection for a write: the given one, else the bound one, else the handler's, else `AMBIENT`.
+
+        Return None if the write is `detached`. Raises EnqueueValueError and WrongDatabase, which begin with `who`.
+        """
+        if connection is not None:
+            if detached:
+                raise EnqueueValueError(
+                    f"{who}: connection= and detached=True can't be combined. Pass the connection to join its "
+                    "transaction, or detached=True to commit separately."
+                )
+            return connection
+        handler = self._of_handler()
+        if detached:
+            if handler is not None and handler.db.declared_name == db.declared_name and handler.blocks_other_writers:
+                raise EnqueueValueError(
+                    f"{who}: detached=True can't work in a transactional handler on SQLite, because it would wait for "
+                    "the handler's own transaction. Remove detached=True, and the write commits with the handler's."
+                )
+            return None
+        if (bound := self.current()) is not None:
+            return bound
+        if handler is None or handler.is_ambient:
+            return AMBIENT
+        if handler.db.declared_name != db.declared_name:
+            raise WrongDatabase(
+                f"{who} is in database {db.declared_name!r}, but this transactional handler works in "
+                f"{handler.db.name!r}, so they can't commit together. Pass detached=True to commit it at once, even if "
+                "the handler later fails."
+            )
+        return handler.aconnection or handler.sync
+
+
+@dataclass(slots=True)
+class Write(Generic[T]):
+    """An operation that changes something, in the transaction that `Binding.choose` names."""
+
+    binding: Binding
+    db: Database
+    operation: Operation[T]
+    detached: bool
+    enqueues: int = 0
+    """The number of calls if this is an enqueue. Those use Django's connection even outside of a transaction."""
+
+    def run(self, connection: object, who: str) -> T:
+        """Run the operation. `connection` is the caller's argument, and `who` begins the messages of errors."""
+        db, chosen = self.db, self.binding.choose(self.db, connection, detached=self.detached, who=who)
+        with (
+            db.ambient_connection(always=self.enqueues > 0, atomic=self.enqueues > 1)
+            if chosen is AMBIENT
+            else borrowing(chosen)
+        ) as given:
+            conn = None if given is None else sync_connection(given, who=who)
+            return operate.run(db, self.operation, conn, what=ENQUEUE if self.enqueues else CHANGE)
+
+    async def arun(self, connection: object, who: str) -> T:
+        """`run` for async code, with the same arguments, result and errors."""
+        db, chosen = self.db, self.binding.choose(self.db, connection, detached=self.detached, who=who)
+        may_be_frameworks = chosen is AMBIENT or isinstance(chosen, Connection)  # a batch binds that connection
+        if may_be_frameworks and (call := db.on_framework_thread(lambda: self.run(connection, who))) is not None:
+            return await call
+        with borrowing(None if chosen is AMBIENT else chosen) as given:
+            conn = None if given is None else await async_connection(given, who=who)
+            return await operate.arun(db, self.operation, conn, what=ENQUEUE if self.enqueues else CHANGE)
+
+
+def refuse_thread_pool(who: str, effect: str) -> None:
+    """Raise TransactionMisuse if a context variable set by the calling context manager would be lost."""
+    if _entered_by_thread_pool(inspect.currentframe()):
+        raise TransactionMisuse(
+            f"{who} can't be used in a generator that a thread pool runs, such as a sync FastAPI dependency: enqueues "
+            f"after its `yield` wouldn't {effect}. Move the block into the endpoint, or into an `async def` "
+            "dependency, which works for sync sessions and sync endpoints, too. If the block has no `yield` in it, "
+            "move it into a plain function."
+        )
+
+
+def _entered_by_thread_pool(frame: FrameType | None) -> bool:
+    """Return whether a thread pool is entering the calling context manager, so that its context variables get lost.
+
+    Python has no API for this, so walk up the stack, past context managers and generators, to the frame that enters the
+    block. After an explicit `__enter__` or `ExitStack.enter_context` call, keep walking, because such a block can
+    outlive the function that entered it.
+    """
+    entering, by_call = True, False
+    while frame is not None and (entering or by_call) and (frame := frame.f_back) is not None:
+        if frame.f_globals.get("__name__", "").startswith(_THREAD_POOLS):
+            return entering
+        code = frame.f_code
+        if code.co_name == "__enter__":  # a wrapping context manager, so check how the wrapper is entered
+            by_call = False
+        elif code.co_name == "enter_context" or (entering and "__enter__" in code.co_names):
+            by_call = True  # an explicit call, because a `with` statement doesn't name the method
+        entering = code.co_name in ("__enter__", "enter_context") or bool(code.co_flags & inspect.CO_GENERATOR)
+    return False
+
+
+def is_async(given: object) -> bool:
+    """Return whether only coroutines can use this session or connection."""
+    return isinstance(given, _ASYNC) or getattr(driver_of(given), "is_async", False)
+
+
+@contextmanager
+def borrowing(given: object) -> Generator[Any]:
+    """Yield a plain driver's connection as SQLAlchemy's, and raise the driver's own errors. Yield others unchanged."""
+    if isinstance(given, Session | Connection | None) or (driver := driver_of(given)) is None:
+        yield given
+        return
+    borrowed = driver(given)
+    try:
+        yield borrowed.borrow()
+    except DBAPIError as error:
+        orig: Any = error.orig
+        raise (orig.__cause__ if type(orig).__module__.startswith("sqlalchemy.") else orig) from None
+    finally:  # SQLAlchemy's objects form cycles, which would keep the connection open after the caller has dropped it
+        borrowed.driver_connection = None
+
+
+def sync_connection(given: Any, *, who: str) -> Connection:
+    """Return the Connection behind a Session, a scoped_session or a Connection. Raises ConnectionTypeError.
+
+    `who` begins the error's message.
+    """
+    if isinstance(given, _ASYNC):
+        raise ConnectionTypeError(
+            f"{who}: the connection that was passed or bound is async, so only coroutines can use it. "
+            f"Use the async call, such as await .aenqueue(…). {_ACCEPTED}"
+        )
+    if not isinstance(given, _SYNC):
+        raise _refused(given, who)
+    if isinstance(given, Connection):
+        return _open(given, who)
+    try:
+        return _open(given.connection(), who)
+    except UnboundExecutionError:
+        raise _no_engine_error(type(given).__name__, who) from None
+    except InvalidRequestError as error:
+        raise inactive_transaction_error(error, who) from error
+
+
+async def async_connection(given: Any, *, who: str) -> AsyncConnection:
+    """Return the AsyncConnection behind an async session or connection. Raises ConnectionTypeError."""
+    if isinstance(given, _SYNC):
+        raise ConnectionTypeError(
+            f"{who}: the connection that was passed or bound is sync, so it would block the event loop. "
+            f"Use the sync call, such as .enqueue(…). {_ACCEPTED}"
+        )
+    if not isinstance(given, _ASYNC):
+        raise _refused(given, who)
+    if isinstance(given, AsyncConnection):
+        if given.sync_connection is None:
+            raise ConnectionTypeError(
+                f"{who}: the AsyncConnection isn't started, or is closed. Use it inside `async with engine.connect() "
+                "as connection:`."
+            )
+        _open(given.sync_connection, who)
+        return given
+    try:
+        return await cancellable(given.connection())
+    except UnboundExecutionError:
+        raise _no_engine_error(type(given).__name__, who) from None
+    except InvalidRequestError as error:
+        raise inactive_transaction_error(error, who) from error
+
+
+def _open(connection: Connection, who: str) -> Connection:
+    if connection.closed:
+        raise ConnectionTypeError(f"{who}: the connection is closed. Pass an open one, or leave out connection=.")
+    return connection
+
+
+def _no_engine_error(kind: str, who: str) -> ConnectionTypeError:
+    return ConnectionTypeError(
+        f"{who}: the {kind} has no default engine, so Rowlock can't tell which database to use. Pass a connection to "
+        "the right one, from session.connection(bind_arguments=…)."
+    )
+
+
+def _refused(given: object, who: str) -> ConnectionTypeError:
+    kind = given if inspect.isclass(given) else type(given)
+    return ConnectionTypeError(
+        f"{who}: Rowlock can't use a {kind.__module__}.{kind.__qualname__} as a connection. {_ACCEPTED}"
+    )

@@ -1,0 +1,191 @@
+"""Send the frequent statements on the driver's cursor: poll, claim, settle, renew and insert.
+
+SQLAlchemy's execution and result objects take more CPU time than the driver does. SQLAlchemy still opens the
+connection, writes the placeholders and classifies errors. It also executes the statement if the connection is a
+caller's or a handler's, or if a listener or a log wants to see it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import namedtuple
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, NamedTuple, NoReturn
+
+from sqlalchemy import Connection, TextClause, TextualSelect
+from sqlalchemy.engine.default import DefaultDialect
+from sqlalchemy.exc import DBAPIError, InternalError, NotSupportedError
+from sqlalchemy.util import await_only
+
+from rowlock.store.connections.driver import connection_events
+
+OWN = "rowlock_own"
+"""The execution option that marks the engines whose connections only Rowlock uses."""
+_SCRIPTS = "rowlock_scripts"
+Params = Mapping[str, Any] | tuple[Any, ...]
+
+
+class Result(NamedTuple):
+    """The result of one statement. `rows` are named tuples of the driver's values."""
+
+    rows: list[Any]
+    rowcount: int
+    lastrowid: Any = None
+
+
+def fetch(conn: Connection, statement: TextClause | TextualSelect, params: Mapping[str, Any]) -> list[Any]:
+    """Run a statement with `:name` parameters, and return its rows as named tuples.
+
+    Its translation is cached by identity, so pass the same object each time.
+    """
+    if not _is_own(conn) or _is_watched(conn):
+        result = conn.execute(statement, params)
+        return _named(result.keys(), result.all())
+    query = _query(statement, conn.dialect.paramstyle)
+    values = params if query.order is None else tuple([params[name] for name in query.order])
+    raw, cursor = conn.connection, None
+    try:
+        cursor = raw.cursor()
+        cursor.execute(query.sql, values)
+        query.row_class = query.row_class or _row_class(*(column[0] for column in cursor.description or ()))
+        rows = cursor.fetchall()
+        cursor.close()
+    except BaseException as error:  # noqa: BLE001 - always raised again
+        _raise(conn, error, query.sql, cursor)
+    return list(map(query.row_class._make, rows))
+
+
+def execute(conn: Connection, sql: str, params: Params) -> Result:
+    """Run a statement that has the driver's own placeholders, as `exec_driver_sql` does."""
+    if _is_own(conn) and not _is_watched(conn):
+        return _send(conn, sql, params, 1)[0]
+    result = conn.exec_driver_sql(sql, params)
+    if not result.returns_rows:
+        return Result(
+            [], result.rowcount, result.lastrowid if getattr(conn.dialect, "postfetch_lastrowid", False) else None
+        )
+    rows = _named(result.keys(), result.all())
+    return Result(rows, len(rows))
+
+
+def execute_all(conn: Connection, statements: Sequence[str], params: Mapping[str, Any]) -> list[Result]:
+    """Run statements that share `params`, up to the first error. Use one round trip if the connection allows it."""
+    if not (_is_own(conn) and conn.dialect.is_async and _takes_scripts(conn)):  # workers claim on async engines
+        return [execute(conn, sql, params) for sql in statements]
+    script = ";\n".join(statements)
+    if not _is_watched(conn):
+        return _send(conn, script, params, len(statements))
+    results: list[Result] = []
+
+    def read(_conn: Connection, cursor: Any, *_: Any) -> None:  # SQLAlchemy reads only the first result
+        try:
+            results.extend(_read(cursor, len(statements)))
+        except BaseException as error:  # noqa: BLE001 - always raised again
+            _raise(conn, error, script)
+
+    remove = connection_events.listen(conn, "after_cursor_execute", read)
+    try:
+        conn.exec_driver_sql(script, params).close()
+    finally:
+        remove()
+    return results
+
+
+def _is_own(conn: Connection) -> bool:
+    return OWN in conn.get_execution_options()
+
+
+def _is_watched(conn: Connection) -> bool:
+    """Return whether statements have listeners, such as a tracer or the one in `qualify.py`, or are logged."""
+    # SQLAlchemy checks these flags first, too. Reading `conn.dispatch` builds objects.
+    if getattr(conn, "_has_events", True) or getattr(conn.engine, "_has_events", True):
+        on: Any = conn.dispatch
+        if on.before_cursor_execute or on.after_cursor_execute or on.before_execute or on.after_execute:
+            return True
+    return bool(conn.dialect.dispatch.do_execute) or conn.engine.logger.isEnabledFor(logging.INFO)
+
+
+def _takes_scripts(conn: Connection) -> bool:
+    """Return whether driver, proxy and server accept several statements in one request. Asks once per connection."""
+    if _SCRIPTS not in conn.info:
+        try:
+            conn.info[_SCRIPTS] = _send(conn, "SELECT 1; SELECT 2", (), 2)[1].rows == [(2,)]
+        except DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            conn.info[_SCRIPTS] = False
+    return conn.info[_SCRIPTS]
+
+
+def _send(conn: Connection, sql: str, params: Params, statements: int) -> list[Result]:
+    raw, cursor = conn.connection, None
+    try:
+        cursor = raw.cursor()
+        cursor.execute(sql, params)
+        results = _read(cursor, statements)
+        cursor.close()
+    except BaseException as error:  # noqa: BLE001 - always raised again
+        _raise(conn, error, sql, cursor)
+    return results
+
+
+def _read(cursor: Any, statements: int) -> list[Result]:
+    results: list[Result] = []
+    for number in range(statements):
+        if number:
+            _next_result(cursor)
+        if columns := cursor.description:
+            rows = _named([column[0] for column in columns], cursor.fetchall())
+            results.append(Result(rows, len(rows)))
+        else:
+            results.append(Result([], cursor.rowcount, getattr(cursor, "lastrowid", None)))
+    return results
+
+
+def _next_result(cursor: Any) -> None:
+    if hasattr(cursor, "nextset"):
+        cursor.nextset()
+        return
+    inner = cursor._cursor  # noqa: SLF001 - SQLAlchemy 2.0's cursor for asyncmy has no `nextset`
+    await_only(inner.nextset())
+    cursor._rows.extend(await_only(inner.fetchall()))  # noqa: SLF001
+
+
+def _raise(conn: Connection, error: BaseException, sql: str, cursor: Any = None) -> NoReturn:
+    """Raise what SQLAlchemy would have raised. It invalidates the connection after a disconnect or an interrupt.
+
+    Otherwise it closes `cursor`, which would keep a SQLite file open for as long as the error lives.
+    """
+    if not conn.in_transaction():
+        conn.begin()  # sends nothing; without it, an invalidated connection would silently reconnect
+    is_drivers = isinstance(error, conn.dialect.loaded_dbapi.Error)  # with a statement, any error would be wrapped
+    try:
+        conn._handle_dbapi_exception(error, sql if is_drivers else None, None, cursor, None)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    except (NotSupportedError, InternalError):
+        if conn.dialect.driver == "asyncpg":  # after a migration, its prepared statements can be invalid for good
+            conn.invalidate()
+        raise
+
+
+class _Query:
+    """A statement with the placeholders of one kind of driver. `order` has the names of positional parameters."""
+
+    def __init__(self, statement: TextClause | TextualSelect, paramstyle: Any) -> None:
+        compiled: Any = statement.compile(dialect=DefaultDialect(paramstyle=paramstyle))
+        self.sql: str = compiled.string
+        self.order: list[str] | None = compiled.positiontup
+        self.row_class: Any = None
+
+
+_query = lru_cache(maxsize=256)(_Query)
+
+
+def _named(columns: Iterable[str], rows: Iterable[Any]) -> list[Any]:
+    return list(map(_row_class(*columns)._make, rows))
+
+
+@lru_cache(maxsize=64)
+def _row_class(*columns: str) -> Any:
+    """Return a named tuple. Its attributes are over ten times faster to read than those of SQLAlchemy's `Row`."""
+    return namedtuple("Row", columns, rename=True)  # noqa: PYI024  # pyright: ignore[reportUntypedNamedTuple]

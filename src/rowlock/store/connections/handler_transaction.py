@@ -1,0 +1,404 @@
+"""The transaction that a handler works in. Its writes and its settlement commit together, or not at all.
+
+All methods use the sync `Connection`, which for an async handler is `AsyncConnection.sync_connection`. The handler's
+thread or task calls them sequentially.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import ceil
+from types import TracebackType
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.orm import Session
+
+from rowlock.errors import TransactionMisuse
+from rowlock.model.settlement import Settlement
+from rowlock.store.connections.driver.connection_events import listen
+from rowlock.store.connections.driver.sockets import shut
+from rowlock.store.dialects.connector import MARGIN_S
+from rowlock.store.dialects.session_state import SessionState
+from rowlock.store.driver_errors import aborted_by_outage
+from rowlock.store.protocols import RecordSource
+from rowlock.store.qualify import set_verbatim
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import JOINED, WHOLE, SettleResult
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_OWNER = "rowlock_handler"
+"""The entry in an ORM session's `info` for its `HandlerTransaction`."""
+INITIAL_STATE = "rowlock_initial_state"
+"""The entry in a connection's `info` for its session's state before the first handler."""
+_LIMIT = "rowlock_silence_limit"
+"""The entry for the statement that has set the session's limit."""
+
+
+class HandlerTransaction:
+    """The transaction behind `ctx.connection` and `ctx.session()`.
+
+    Call `begin` first, and then `finish`, `settle` or `run`, and `commit`, or `abandon`.
+    """
+
+    _mark = "rowlock_handler"
+    """The savepoint's name. It is always the same, so that drivers parse and prepare its statements only once."""
+    has_session_locks = False
+    in_doubt = False
+    """Whether the commit of a settlement was sent, and its outcome is unknown."""
+
+    def __init__(
+        self,
+        db: SqlContext,
+        source: RecordSource | None,
+        sync: Connection,
+        aconnection: AsyncConnection | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        self.timeout_s = timeout_s
+        """The handler's timeout. The server ends a session that is silent for longer. A test's session has none."""
+        self._source = source
+        self.sync = sync
+        self.aconnection = aconnection
+        self.db = db
+        self._raw: Any = None
+        """The driver's connection, while this transaction uses it."""
+        self._is_ending = False
+        """Whether Rowlock is ending the transaction, so that commit and rollback are allowed."""
+        self._ended = False
+        self._flushes = 0
+        """The number of ORM flushes in progress. A failed flush may roll back, which `finish` detects."""
+        self.dropped = False
+        """Whether a cancelled handler may have left a query in flight, which makes the connection unusable."""
+        self._listener_removers: list[Callable[[], None]] = []
+        self._initial: SessionState | None = None
+        """The session settings to restore. None if no handler has used the connection since the last reset."""
+        self._resettable = True
+        self._session: Session | None = None
+        self._asession: AsyncSession | None = None
+
+    @property
+    def is_ambient(self) -> bool:
+        """Whether this is the transaction of the current thread's `Database.ambient_connection`."""
+        return False
+
+    @property
+    def blocks_other_writers(self) -> bool:
+        """Whether this transaction blocks all other writers (SQLite)."""
+        return self.db.dialect.one_writer
+
+    # --- for the handler ----------------------------------------------------------------------------------
+
+    def connection(self, what: str) -> Connection:
+        """Return the connection for a sync handler. Raises `TransactionMisuse`."""
+        self._require(what, is_async=False)
+        return self.sync
+
+    def session(self, what: str) -> Session:
+        """Return the transaction's one session for a sync handler. Raises `TransactionMisuse`."""
+        self._require(what, is_async=False)
+        if self._session is None:
+            self._session = _Session(self.sync, join_transaction_mode="rollback_only", info={_OWNER: self})
+        return self._session
+
+    def async_connection(self, what: str) -> AsyncConnection:
+        """Return the connection for an async handler. Raises `TransactionMisuse`."""
+        self._require(what, is_async=True)
+        assert self.aconnection is not None
+        return self.aconnection
+
+    def async_session(self, what: str) -> AsyncSession:
+        """Return the transaction's one session for an async handler. Raises `TransactionMisuse`."""
+        self._require(what, is_async=True)
+        if self._asession is None:
+            self._asession = _AsyncSession(
+                self.aconnection,
+                sync_session_class=_Session,
+                join_transaction_mode="rollback_only",
+                info={_OWNER: self},
+            )
+        return self._asession
+
+    def for_savepoint(self) -> AsyncSession | Session | AsyncConnection | Connection:
+        """Return the object to begin a savepoint on.
+
+        Prefer the ORM session, so that it flushes earlier changes first.
+        """
+        return self._asession or self._session or self.aconnection or self.sync
+
+    def _require(self, what: str, *, is_async: bool) -> None:
+        if self._ended:
+            raise TransactionMisuse(
+                f"{what} can't be used here, because the attempt has ended, and so has its transaction. Use it only "
+                "while the handler runs."
+            )
+        if is_async is not (self.aconnection is not None):
+            usage = "a sync handler uses ctx.connection and ctx.session()"
+            if self.aconnection is not None:
+                usage = "an async handler uses ctx.aconnection and ctx.asession()"
+            raise TransactionMisuse(f"{what} doesn't work in this kind of handler, because {usage}.")
+
+    # --- for the worker -----------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Begin the transaction, with a savepoint to detect a handler's COMMIT or ROLLBACK. Raises database errors."""
+        self._raw = self.sync.connection.driver_connection
+        self._prepare_session()
+        initial = self._initial = self.sync.info[INITIAL_STATE]
+        self.db.dialect.connector.after_begin(self.sync, self.db, own=False)
+        if self.db.tenant is not None:
+            initial.use_schema(self.sync, self.db.dialect.quoted(self.db.tenant))
+        self.sync.exec_driver_sql(f"SAVEPOINT {self._mark}")
+        listeners: dict[str, Callable[..., None]] = {
+            "commit": self._refuse_commit,
+            "rollback": self._refuse_rollback,
+            "before_cursor_execute": self._watch,
+        }
+        self._listener_removers = [listen(self.sync, name, listener) for name, listener in listeners.items()]
+        set_verbatim(self.sync, self.db, verbatim=True)
+
+    def _prepare_session(self) -> None:
+        """Capture the session's initial settings: once per connection, or per transaction behind a pooler."""
+        pooled = self.db.pooler and not self.sync.in_transaction()
+        if not self.db.pooler:
+            self._limit_silence(local=False)
+        if pooled or INITIAL_STATE not in self.sync.info:
+            self.sync.info[INITIAL_STATE] = self.db.dialect.connector.session_state(self.sync)
+        if pooled and (settings := self.db.dialect.connector.handler_session):
+            self.sync.exec_driver_sql(settings)
+            self._limit_silence(local=True)
+
+    def _limit_silence(self, *, local: bool) -> None:
+        """Make the server end this session if it is silent. Use `local` if it belongs to a pooler or a framework."""
+        if self.timeout_s is None:
+            return
+        seconds, connector = ceil(self.timeout_s) + MARGIN_S, self.db.dialect.connector
+        limit = connector.limit_silence(seconds, local=local, has_session_locks=self.has_session_locks)
+        if limit is None or self.sync.info.get(_LIMIT) == limit:
+            return
+        self.sync.exec_driver_sql(limit)
+        if not local:
+            self.sync.commit()
+            self.sync.info[_LIMIT] = limit
+            self.sync.info.pop(INITIAL_STATE, None)  # a reset must keep the new limit
+
+    def _watch(self, _conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if self.db.dialect.connector.session_state.irreversible.search(statement):
+            self._resettable = False
+
+    def _restore_for_settlement(self) -> None:
+        if self._initial is not None:
+            self._initial.restore_for_settlement(self.sync)
+
+    def _reset(self) -> bool:
+        """Undo what a handler has set in the session. Return False if the connection can't be used again."""
+        initial, self._initial = self._initial, None
+        if initial is None:
+            return True
+        if self.sync.closed or self.sync.invalidated or not self._resettable:
+            return False
+        if initial.reset_undoes_listeners and self.db.has_connect_listeners:
+            return False
+        try:
+            self.sync.rollback()
+            return self.db.pooler or initial.reset(self.sync)
+        except Exception:  # noqa: BLE001 - the attempt is over, and a new connection is clean
+            return False
+
+    def finish(self) -> None:
+        """Flush the handler's session, and check that the transaction is still the one that `begin` began.
+
+        Raises `TransactionMisuse`, any error from the flush, and database errors after an outage or a conflict.
+        """
+        session = self._orm_session()
+        if session is not None:
+            session.flush()
+        try:
+            self.sync.exec_driver_sql(f"RELEASE SAVEPOINT {self._mark}")
+        except Exception as error:
+            # Galera reports a conflict with another node at the next statement, which can be this one.
+            if self.aborted_by_outage(error) or self.db.dialect.errors.is_conflict(error):
+                raise
+            raise TransactionMisuse(
+                "The handler ended or broke its own transaction, with COMMIT, ROLLBACK, DDL, a failed statement or a "
+                "lost connection. Let Rowlock end the transaction, and put a savepoint around statements that may "
+                "fail."
+            ) from error
+        self._restore_for_settlement()
+
+    def aborted_by_outage(self, error: BaseException) -> bool:
+        """Return whether the error was caused by a lost connection or a server outage."""
+        return aborted_by_outage(self.db, error, disconnected=self.sync.invalidated or self.sync.closed)
+
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the connection is lost, and the worker's other connections can tell if the server is to blame.
+
+        Behind a pooler they can't, because it keeps its idle clients connected while the server restarts.
+        """
+        return self.sync.invalidated and not self.db.pooler
+
+    def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        """Write all settlements or none, without committing. `BUSY` means a row is locked, so retry."""
+        if several := len(settlements) > 1:
+            self.sync.exec_driver_sql("SAVEPOINT rowlock_settle")
+        results = self.run(lambda _conn, _db: self._settle(settlements))
+        if several:
+            if any(result is not SettleResult.SETTLED for result in results):
+                self.sync.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_settle")
+            self.sync.exec_driver_sql("RELEASE SAVEPOINT rowlock_settle")
+        return results
+
+    def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        assert self._source is not None
+        return self._source.settle(self.sync, self.db, settlements)
+
+    def run(
+        self, function: Callable[Concatenate[Connection, SqlContext, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Run a store function after `finish`, without committing."""
+        set_verbatim(self.sync, self.db, verbatim=False)
+        self.sync.info[JOINED] = WHOLE
+        try:
+            with self._own_statements():
+                return function(self.sync, self.db, *args, **kwargs)
+        except DBAPIError as error:
+            errors = self.db.dialect.errors
+            if (
+                errors.is_transient(error)
+                or not errors.is_statement_fault(error)
+                or "rowlock_job" not in str(error.statement)
+            ):
+                raise
+            raise TransactionMisuse(
+                "Rowlock couldn't update the job in the handler's transaction. If the handler changes a session "
+                "setting, such as a timeout or a privilege, restore it before the handler returns."
+            ) from error
+        finally:
+            if not self.sync.invalidated:
+                self.sync.info.pop(JOINED, None)
+
+    def _own_statements(self) -> AbstractContextManager[None]:
+        """Return a block for Rowlock's statements. A connection that isn't from Rowlock's engines needs one."""
+        return nullcontext()
+
+    def commit(self) -> None:
+        """Commit the handler's work together with the settlement."""
+        self._is_ending = self._ended = True
+        if self.db.pooler and self._initial is not None:
+            self._initial.reset_before_commit(self.sync)
+        self.sync.commit()
+
+    def abandon(self) -> None:
+        """Roll back everything. Never raises; if the rollback fails, the connection is thrown away."""
+        self._is_ending = self._ended = True
+        try:
+            if not self.sync.closed and not self.sync.invalidated:
+                self.sync.rollback()
+        except Exception:  # noqa: BLE001 - whatever the error, the connection can't be used again
+            self.sync.invalidate()
+
+    def forget(self) -> None:
+        """Mark the transaction as ended without sending any SQL. The caller must close the connection."""
+        self._raw = None
+        self._is_ending = self._ended = True
+        session = self._orm_session()
+        if session is not None:
+            session.expunge_all()
+
+    def cut_off(self) -> None:
+        """Shut down the socket from another thread, so that a blocked query fails.
+
+        This stops a handler that has lost its record, so that it can't commit any more. SQLite has no socket.
+        """
+        shut(self._raw)
+
+    def remove_listeners(self) -> None:
+        """Remove the event listeners before the connection is reused."""
+        while self._listener_removers:
+            self._listener_removers.pop()()
+        set_verbatim(self.sync, self.db, verbatim=False)
+
+    def close(self) -> None:
+        """Return the connection to its pool. Never raises."""
+        # Don't reuse a connection left in autocommit mode, or the next handler would have no transaction.
+        reusable = not self.db.dialect.connector.driver_autocommits(self._raw) and self._reset()
+        self.forget()
+        try:
+            self.sync.info.pop(JOINED, None)
+            if not reusable:
+                self.sync.invalidate()
+            self.sync.close()
+        except Exception:  # noqa: BLE001 - the transaction has ended already
+            self.sync.invalidate()
+
+    def _orm_session(self) -> Session | None:
+        return self._session if self._asession is None else self._asession.sync_session
+
+    # --- what a handler must not do -------------------------------------------------------------------------
+
+    def _refuse_commit(self, _conn: Connection) -> None:
+        if not self._is_ending:
+            _refuse("commit")
+
+    @contextmanager
+    def flushing(self) -> Generator[None]:
+        """Allow a failed ORM flush to roll back, so that the handler sees the real error."""
+        self._flushes += 1
+        try:
+            yield
+        finally:
+            self._flushes -= 1
+
+    def _refuse_rollback(self, _conn: Connection) -> None:
+        if not self._is_ending and not self._flushes:
+            _refuse("roll back")
+
+
+def _refuse(what: str) -> NoReturn:
+    raise TransactionMisuse(
+        f"A handler can't {what} its attempt's transaction. Rowlock commits it when the handler returns, and rolls it "
+        "back when the handler raises. Use begin_nested() for a part that may fail."
+    )
+
+
+class _Session(Session):
+    """An ORM session in the attempt's transaction, which handlers can't commit or roll back."""
+
+    def commit(self) -> None:
+        _refuse("commit")
+
+    def rollback(self) -> None:
+        _refuse("roll back")
+
+    def begin(self, nested: bool = False) -> Any:
+        if not nested:
+            _refuse("begin or commit")
+        return super().begin(nested=True)
+
+    def flush(self, objects: Sequence[Any] | None = None) -> None:
+        owner: HandlerTransaction = self.info[_OWNER]
+        with owner.flushing():
+            super().flush(objects)
+
+    def __exit__(
+        self, type_: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Flush at the end of `with ctx.session() as session:`, because closing alone would drop what was added."""
+        if type_ is None:
+            self.flush()
+        super().__exit__(type_, value, traceback)
+
+
+class _AsyncSession(AsyncSession):
+    async def __aexit__(
+        self, type_: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if type_ is None:
+            await self.flush()
+        await super().__aexit__(type_, value, traceback)

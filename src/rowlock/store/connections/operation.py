@@ -1,0 +1,224 @@
+"""Run the same operation from sync or async code, on Rowlock's connection or in a caller's transaction.
+
+An operation is a generator. It yields steps, each a sync function of a connection, and gets back what the function
+returned, or the exception that it raised. Only `run` and `arun` know whether the caller is sync.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from enum import Enum, auto
+from math import inf
+from time import monotonic
+from typing import Any, TypeVar
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from rowlock.errors import DatabaseUnavailable, EncodeError, EnqueueBusy, TransactionConflict
+from rowlock.store import migrations
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.driver.interrupts import cancellable, guarding
+from rowlock.store.connections.installation import is_same_installation, require
+from rowlock.store.connections.patience import may_keep_waiting
+from rowlock.store.driver_errors import inactive_transaction_error, not_migrated, where
+from rowlock.store.qualify import qualifying
+
+T = TypeVar("T")
+OWN_RETRIES = 20
+CHANGE, ENQUEUE = "a change of jobs", "an enqueue"
+
+
+class On(Enum):
+    """Where a step runs."""
+
+    CALLER = auto()
+    """Run in the caller's transaction, or in a short transaction of Rowlock's own if there is no caller."""
+    OUTSIDE_SNAPSHOT = auto()
+    """Run on Rowlock's own connection, to see commits that the caller's snapshot hides.
+
+    Without a caller, the step isn't run, and its result is an empty list.
+    """
+    OWN = auto()
+    """Always run on Rowlock's own connection. The step must begin a transaction itself if needed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A function to run on a connection. In Rowlock's own transactions, it is retried after a conflict."""
+
+    work: Callable[[Connection], Any]
+    on: On = On.CALLER
+
+
+Operation = Generator[Step, Any, T]
+GET_CALLER = Step(lambda conn: conn)
+"""The step whose result is the caller's connection, or None. It opens no connection."""
+
+
+def run(db: Database, operation: Operation[T], caller: Connection | None = None, *, what: str = CHANGE) -> T:
+    """Run an operation to its end, in the caller's transaction if there is one.
+
+    Raises what its steps raise, and EnqueueBusy, TransactionConflict, WrongDatabase or NotMigrated. `what` names the
+    operation in their messages. An `ENQUEUE` must include `check_database` itself, which can save a statement.
+    """
+
+    async def do(step: Step) -> Any:
+        if step is GET_CALLER:
+            return caller
+        return step.work(caller) if caller is not None and step.on is On.CALLER else db.run(_do, step)
+
+    if caller is not None and what != ENQUEUE:
+        operation = _in_same_database(db, operation)
+    is_patient = asyncio._get_running_loop() is None  # noqa: SLF001 - exported
+    try:
+        with qualifying(caller, db), nullcontext() if caller is None else guarding(caller):
+            _run_steps(db, operation, do, what=what, joined=caller is not None, is_patient=is_patient).send(None)
+    except StopIteration as ended:  # always raised, because `do` never suspends
+        return ended.value
+    raise AssertionError("a sync operation has waited")
+
+
+async def arun(
+    db: Database,
+    operation: Operation[T],
+    caller: AsyncConnection | None = None,
+    *,
+    what: str = CHANGE,
+    is_patient: bool = True,
+) -> T:
+    """`run` for async code. A caller that tries again by itself after a lock timeout isn't patient."""
+
+    async def do(step: Step) -> Any:
+        if step is GET_CALLER:
+            return caller and caller.sync_connection
+        if caller is not None and step.on is On.CALLER:
+            return await cancellable(caller.run_sync(step.work))
+        return await (db.aread_concurrently if step.on is On.OUTSIDE_SNAPSHOT else db.arun)(_do, step)
+
+    if caller is not None and what != ENQUEUE:
+        operation = _in_same_database(db, operation)
+    with qualifying(None if caller is None else caller.sync_connection, db):
+        return await _run_steps(db, operation, do, what=what, joined=caller is not None, is_patient=is_patient)
+
+
+async def _run_steps(
+    db: Database,
+    operation: Operation[T],
+    do: Callable[[Step], Awaitable[Any]],
+    *,
+    what: str,
+    joined: bool,
+    is_patient: bool,
+) -> T:
+    """Run each step, and send its result or exception back into the generator."""
+    failed_on, patient_since = On.CALLER, monotonic() if is_patient else -inf
+    with _explained(db, what, joined=joined, failed_on=lambda: failed_on):
+        tries = 0
+        try:
+            step = next(operation)
+            while True:
+                try:
+                    result: Any = [] if step.on is On.OUTSIDE_SNAPSHOT and not joined else await do(step)
+                except BaseException as error:  # noqa: BLE001 - retried, or thrown into the generator
+                    tries, failed_on = tries + 1, step.on
+                    if not _may_repeat(db, step, error, tries, joined=joined, since=patient_since):
+                        step = operation.throw(error)
+                else:
+                    step, tries = operation.send(result), 0
+        except StopIteration as ended:
+            return ended.value
+
+
+def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
+    yield from check_database(db)
+    return (yield from operation)
+
+
+def check_database(db: Database) -> Operation[None]:
+    """Check that the caller's connection points to `db`. Raises `WrongDatabase`."""
+    if not (yield Step(lambda conn: is_same_installation(conn, db))):
+        try:  # the cached id is stale if the tables were recreated
+            installation = yield Step(lambda conn: migrations.verify(conn, db), On.OUTSIDE_SNAPSHOT)
+            db.installation = installation
+        except DBAPIError as error:
+            # A SQLite file that isn't in WAL mode yet can't be read while the caller writes to it.
+            if db.installation is None and db.dialect.errors.is_lock_timeout(error):
+                raise not_migrated(db) from error
+            raise
+        yield Step(lambda conn: require(conn, db))
+
+
+def atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
+    """Run `work` as a step. If the caller's connection is in autocommit mode, use a transaction of Rowlock's own."""
+
+    def unless_autocommit(conn: Connection) -> list[T]:
+        return [] if not db.in_transaction(conn) and db.dialect.enqueue.is_autocommit(conn) else [work(conn)]
+
+    done: list[T] = yield Step(unless_autocommit)
+    return done[0] if done else (yield Step(lambda conn: _do(conn, db, Step(work)), On.OWN))
+
+
+def _do(conn: Connection, db: Database, step: Step) -> Any:
+    if step.on is not On.CALLER:
+        return step.work(conn)
+    with db.transaction(conn):
+        return step.work(conn)
+
+
+def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, joined: bool, since: float) -> bool:
+    """Return whether to retry the step, because the server has rolled back Rowlock's own transaction."""
+    own = step.on is On.OWN or (step.on is On.CALLER and not joined)
+    errors = db.dialect.errors
+    if own and isinstance(error, DBAPIError) and errors.is_lock_timeout(error) and db.dialect.has_server:
+        return may_keep_waiting(since)  # on SQLite, the lock is often the handler's own
+    if not own or tries > OWN_RETRIES:
+        return False
+    if isinstance(error, DatabaseUnavailable):
+        return errors.code(error.__cause__ or error) in errors.idle_timeouts and may_keep_waiting(monotonic())
+    return isinstance(error, DBAPIError) and errors.is_conflict(error)
+
+
+@contextmanager
+def _explained(db: Database, what: str, *, joined: bool, failed_on: Callable[[], On]) -> Generator[None]:
+    """Translate database errors to Rowlock's exceptions, with advice. `failed_on` tells where they came from."""
+    try:
+        yield
+    except DBAPIError as error:
+        dialect = db.dialect
+        if dialect.errors.is_lock_timeout(error):
+            is_callers = joined and failed_on() is not On.OWN
+            bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.enqueue_wait_ms)"
+            raise EnqueueBusy(
+                f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written "
+                "in this step. Try again."
+            ) from error
+        if not joined:
+            raise
+        if dialect.errors.is_missing_table(error):
+            raise not_migrated(db) from error
+        if dialect.errors.is_conflict(error):
+            raise TransactionConflict(
+                f"The database ended your transaction in {where(db)} because of a deadlock or a serialization "
+                "failure. Roll back, and run the whole transaction again."
+            ) from error
+        if dialect.errors.is_failed_transaction(error):
+            raise TransactionConflict(
+                f"Your transaction in {where(db)} had already failed, so it accepts no more statements. Roll back, "
+                "and run the whole transaction again."
+            ) from error
+        raise
+    except UnicodeEncodeError as error:
+        if not joined:
+            raise
+        raise EncodeError(
+            f"Your connection's encoding ({error.encoding}) lacks a character that {what} needs. Connect with UTF-8."
+        ) from None  # the error holds the whole text, which may contain secrets
+    except InvalidRequestError as error:
+        if not joined:
+            raise
+        raise inactive_transaction_error(error, f"{what} in {where(db)}") from error

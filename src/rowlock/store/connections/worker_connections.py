@@ -1,0 +1,87 @@
+"""The connections that a worker's own queries use on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, TypeVar, cast
+
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.util import greenlet_spawn
+
+from rowlock.store.connections.driver.interrupts import cancellable
+from rowlock.store.connections.lines import Query, Turns
+from rowlock.store.connections.loop_engine import LoopEngine
+from rowlock.store.connections.pool import TAKEN_AT, USED_AT, PacedPool
+
+T = TypeVar("T")
+MIN_WAIT_S = 0.05
+"""A shorter wait for a connection isn't worth moving the query's deadline."""
+
+
+class WorkerConnections(LoopEngine):
+    """An engine with `size` connections, which queries use in the order of their lines.
+
+    With `keeps_one`, a connection stays checked out between queries, which saves SQLAlchemy's work for each.
+    """
+
+    def __init__(self, engine: AsyncEngine, size: int, *, keeps_one: bool) -> None:
+        super().__init__(engine, self._keep_none)
+        self.pool = cast("PacedPool", engine.pool)
+        self._turns = Turns(size)
+        self._keeps_one = keeps_one
+        self._kept: Connection | None = None
+
+    async def run(self, query: Query, call: Callable[[Connection], T]) -> T:
+        """Wait for the query's turn, and call a function with a connection."""
+        asked_at = monotonic()
+        await self._turns.acquire(query.line)
+        try:
+            _extend(query.deadline, asked_at)
+            return await cancellable(greenlet_spawn(self._run, query, call))
+        finally:
+            self._turns.release(query.line)
+
+    def _run(self, query: Query, call: Callable[[Connection], T]) -> T:
+        asked_at, conn = monotonic(), self._take()
+        try:
+            _extend(query.deadline, asked_at)
+            conn.info[TAKEN_AT] = monotonic()
+            result = call(conn)
+        except BaseException:
+            conn.close()
+            raise
+        # Only the statements of `direct.py` leave no state in SQLAlchemy. Any other begins its transaction.
+        is_clean = not (conn.in_transaction() or conn.invalidated or conn.closed)
+        if self._keeps_one and is_clean and self._kept is None and not self.pool.is_wanted:
+            self._kept, conn.info[USED_AT] = conn, monotonic()
+        else:
+            conn.close()
+        return result
+
+    def _take(self) -> Connection:
+        conn: Any = self._kept
+        if conn is not None and self.pool.is_good(conn.connection._connection_record):  # noqa: SLF001
+            self._kept = None
+            return conn
+        self._give_back()
+        return self.engine.sync_engine.connect()
+
+    def _give_back(self) -> None:
+        conn, self._kept = self._kept, None
+        if conn is not None:
+            info, used_at = conn.info, conn.info[USED_AT]
+            conn.close()
+            info[USED_AT] = used_at  # it has been idle since then, not since the checkin
+
+    def _keep_none(self) -> None:
+        self._keeps_one = False
+        self._give_back()
+
+
+def _extend(deadline: asyncio.Timeout, waited_from: float) -> None:
+    """Give a query back the time that it has waited. Otherwise a long line would time out connections that work."""
+    if (waited_s := monotonic() - waited_from) > MIN_WAIT_S and (at := deadline.when()) and not deadline.expired():
+        deadline.reschedule(at + waited_s)

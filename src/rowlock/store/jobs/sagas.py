@@ -1,0 +1,97 @@
+"""Find sagas: the jobs that have compensations, or whose run has passed its point of no return.
+
+`transitions.py` says what can happen to them, and `features/steps/` runs their compensations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import StepError
+from rowlock.model.batched import batched
+from rowlock.model.context import headers_of
+from rowlock.model.error_text import class_path
+from rowlock.model.steps import CONTINUED_HEADER
+from rowlock.store import schema
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.transitions import CLOSED, GIVEN_UP, SAGA
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import IS_SAGA, one_of, uncached
+
+IS_CLOSED = f"coalesce(compensation, '') {one_of(CLOSED)}"
+"""The condition for a job that only a restart can run again."""
+_IS_STOPPED = f"{IS_SAGA} AND state IN ('dead', 'blocked')"
+
+
+def holds_up_parent(job: str) -> str:
+    """Return the condition that the job with this alias is dead, but that its parent must wait for a person."""
+    return f"""({job}.state = 'dead' AND (coalesce({job}.compensation, '') {one_of(SAGA)}
+  OR ({job}.compensation IS NULL AND coalesce({job}.error_class, '') = '{class_path(StepError)}')))"""
+
+
+def among(conn: Connection, db: SqlContext, ids: Collection[int], values: Collection[str] = SAGA) -> dict[int, str]:
+    """Return the `compensation` of those of the jobs that have one of these values. Takes no lock."""
+    found: dict[int, str] = {}
+    for part in batched(sorted(ids), db.dialect.max_batch):
+        rows = fetch(conn, uncached(db.dialect.select_jobs("id, compensation", part)))
+        found |= {row.id: row.compensation for row in rows if row.compensation in values}
+    return found
+
+
+def in_saga(conn: Connection, db: SqlContext, ids: Collection[int], values: Collection[str] = SAGA) -> set[int]:
+    """Return those of the jobs that `among` finds, or that descend from such a job. Takes no lock."""
+    found: set[int] = set()
+    seen = level = {(id, id) for id in ids}  # pairs of a job, and itself or an ancestor
+    while level:
+        sagas = among(conn, db, {above for _, above in level}, values)
+        found |= {id for id, above in level if above in sagas}
+        parents = _parents(conn, db, {above for id, above in level if id not in found})
+        level = {(id, parent) for id, above in level for parent in parents.get(above, ())} - seen
+        seen = seen | level
+    return found
+
+
+def _parents(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, list[int]]:
+    parents: dict[int, list[int]] = {}
+    for part in batched(sorted(ids), db.dialect.max_batch):
+        statement = (
+            "SELECT m.job_id, b.parent FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch"
+            f" WHERE m.job_id {db.dialect.in_ids(part)} AND b.parent IS NOT NULL"
+        )
+        for row in fetch(conn, uncached(statement)):
+            parents.setdefault(row.job_id, []).append(row.parent)
+    return parents
+
+
+def continued(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, str]:
+    """Return a refusal for each of these jobs that has continued as new."""
+    rows = fetch(conn, uncached(db.dialect.select_jobs("id, headers", sorted(ids))))
+    why = "it has continued as new, so it would skip the work of its earlier runs. Enqueue a new job instead."
+    return {row.id: why for row in rows if CONTINUED_HEADER in headers_of(row.headers)}
+
+
+def unwanted_children(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, str]:
+    """Return a refusal for each of these jobs whose parents have all given up, or begun another run."""
+    statement = f"""
+SELECT m.job_id, b.parent, p.id, p.compensation FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch
+  LEFT JOIN rowlock_step s ON s.batch = b.id LEFT JOIN rowlock_job p ON p.id = s.job_id
+ WHERE m.job_id {db.dialect.in_ids(sorted(ids))} AND b.parent IS NOT NULL"""
+    rows = fetch(conn, uncached(statement))
+    wanted = {row.job_id for row in rows if row.id is not None and row.compensation not in GIVEN_UP}
+    why = "it is a part of job {}, which has given it up. Only that job can start over."
+    return {row.job_id: why.format(row.parent) for row in rows if row.job_id not in wanted}
+
+
+def stopped(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
+    """Return the number of dead or blocked sagas, and the id of the oldest."""
+    count, oldest = conn.execute(text(f"SELECT count(*), min(id) FROM rowlock_job WHERE {_IS_STOPPED}")).one()
+    return count, oldest
+
+
+def stopped_with_key(conn: Connection, db: SqlContext, key: str) -> list[int]:
+    """Return the dead or blocked sagas with this key, whatever their job's name."""
+    c = schema.job.c
+    return list(conn.scalars(select(c.id).where(text(_IS_STOPPED), c.key == db.dialect.as_text(key))))

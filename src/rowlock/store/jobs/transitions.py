@@ -1,0 +1,201 @@
+"""The state machine of a job: every change of its row, with the states and the condition in which it is allowed.
+
+Only the claim, the settlement and an attempt's fenced writes have statements of their own, for speed. The CHECK
+constraints in `store/schema.py` apply to those, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from rowlock.model.settlement import ErrorCategory, Hold, State
+from rowlock.model.steps import Compensation
+from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.store.types import HELD, UNPARK, one_of, uncached
+
+PENDING, RUNNING, DEAD, CANCELLED = State.PENDING, State.RUNNING, State.DEAD, State.CANCELLED
+ACTIVE = (PENDING, RUNNING)
+DEAD_LETTERS = (DEAD, State.BLOCKED)
+
+# Values of the column `compensation`.
+_ANY = (None, *Compensation)
+_OUTSTANDING = (Compensation.OUTSTANDING,)
+_COMPENSATING = (Compensation.RUNNING,)
+SAGA = (Compensation.OUTSTANDING, Compensation.PAST_POINT, Compensation.RUNNING)
+CLOSED = (Compensation.DONE, Compensation.DROPPED)
+GIVEN_UP = (Compensation.RUNNING, *CLOSED)
+_NO_SAGA = (None, *CLOSED)
+_BEFORE_POINT = (None, Compensation.OUTSTANDING)
+_RESUMABLE = (*_BEFORE_POINT, Compensation.PAST_POINT)
+_RUNNABLE = (*_RESUMABLE, Compensation.DROPPED)
+
+_REFUSALS: dict[str | None, str] = {
+    None: "it has no compensations.",
+    Compensation.OUTSTANDING: (
+        "it has outstanding compensations. Finish them with a cancel or a replay, or drop them with force."
+    ),
+    Compensation.PAST_POINT: (
+        "it has passed its point of no return. Let it finish, and replay it if it has failed. To give up its work "
+        "without any compensation, use force."
+    ),
+    Compensation.RUNNING: (
+        "it has begun its outstanding compensations, so its handler doesn't run again. Replay it if one has failed, or "
+        "drop them with force."
+    ),
+    Compensation.DONE: "it has been compensated. Restart the whole saga, or enqueue it again.",
+    Compensation.DROPPED: "its work has been given up. Restart the whole saga, or enqueue it again.",
+}
+
+
+def held_for(hold: Hold) -> str:
+    """Return the SET clause of a hold that no time ends."""
+    return f"hold = '{hold}', wait_key = '{HELD}', run_at = NULL"
+
+
+class Transition(NamedTuple):
+    """A change of the jobs that are in one of the states `sources`, and have one of these values in `compensation`."""
+
+    sources: tuple[State, ...]
+    compensation: tuple[Compensation | None, ...]
+    target: State | None
+    """The new state, from which the lease, the token, the hold and `finished_at` follow. None keeps all of them."""
+    sets: str = ""
+    """Further assignments, in which `:now` is the database's time."""
+    only_if: str = ""
+    """A further condition in SQL, which can use `apply`'s `columns`. Only the database can check such a transition."""
+    hold: Hold | None = None
+    run_at: str = "coalesce(run_at, :now)"
+
+    def allows(self, job: Any) -> bool:
+        """Return whether this applies to a job, given its `state` and `compensation`."""
+        assert not self.only_if
+        return job.state in self.sources and job.compensation in self.compensation
+
+    def why_not(self, job: Any) -> str | None:
+        """Return for an operator why this doesn't apply to a job, or None if it does."""
+        if job.state not in self.sources:
+            return f"it is {job.state}, not {' or '.join(self.sources)}."
+        return None if self.allows(job) else _REFUSALS[job.compensation]
+
+    @property
+    def condition(self) -> str:
+        """The SQL condition for the jobs that this applies to, apart from their state."""
+        allowed = f"coalesce(compensation, '') {one_of([each or '' for each in self.compensation])}"
+        return f"{allowed} AND {self.only_if}" if self.only_if else allowed
+
+    def apply(self, conn: Connection, db: SqlContext, ids: Collection[int], /, **columns: object) -> int:
+        """Change those of these locked jobs that this applies to, also in further `columns`. Return how many."""
+        if not ids:
+            return 0
+        parts = [self.sets, *(f"{name} = :{name}" for name in columns), *self._assignments()]
+        update = db.dialect.update_jobs(", ".join(filter(None, parts)), sorted(ids), *self.sources)
+        if ":now" in (statement := f"{update} AND {self.condition}"):
+            columns["now"] = database_now(conn, db)  # a parameter, because Citus allows no clock in CASE or coalesce
+        values = {name: db.dialect.to_db(v) if isinstance(v, datetime) else v for name, v in columns.items()}
+        return conn.execute(uncached(statement), values).rowcount
+
+    def _assignments(self) -> list[str]:
+        if self.target is None:
+            return []
+        if self.target is RUNNING:  # the caller passes the token and the lease
+            return [UNPARK, "finished_at = NULL", "state = 'running'"]
+        return [
+            f"run_at = {self.run_at}, {UNPARK}" if self.hold is None else held_for(self.hold),
+            # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the
+            # token of a settled job, and clear that of a running one (L1).
+            "token = CASE WHEN state = 'running' THEN NULL ELSE token END, lease_expires_at = NULL",
+            f"finished_at = {'NULL' if self.target is PENDING else ':now'}",
+            f"state = '{self.target}'",  # last, because in MySQL an assignment sees the results of earlier ones
+        ]
+
+
+_NO_ERROR = "error_class = NULL, error_summary = NULL"
+_BY_CANCEL = f"error_category = 'cancelled', {_NO_ERROR}"
+_FRESH = "attempt = 0, handed_back = 0, suspicion = 0, expires_at = NULL"
+_DROP = "compensation = CASE WHEN compensation IS NOT NULL THEN 'dropped' END"
+
+# --- workers ------------------------------------------------------------------------------------------------------
+
+RESCUE = Transition((RUNNING,), _RUNNABLE, PENDING)
+EXHAUST = Transition(ACTIVE, _ANY, DEAD, "suspicion = 0")
+BLOCK = Transition((PENDING,), _RUNNABLE, State.BLOCKED, f"suspicion = 0, {_NO_ERROR}")
+EXPIRE = Transition((PENDING,), _NO_SAGA, CANCELLED, f"error_category = 'expired', {_NO_ERROR}")
+END_LEASE = Transition((RUNNING,), _ANY, None, "lease_expires_at = :now", "claimed_by = :claimed_by")
+# After `host.outlast_lease`, a later attempt only reports the loss. So take the job from it, or undo its report. A job
+# that isn't running and still has the token was settled by this very attempt.
+_WAS_LOST = """hold IS NULL AND (
+  (state = 'running' AND (token = :token OR attempt > :attempt)) OR (coalesce(token, '') <> :token
+  AND (state = 'pending' OR (state = 'dead' AND error_category = 'attempts_exhausted'))))"""
+RECLAIM = Transition((*ACTIVE, DEAD), (None,), RUNNING, f"suspicion = 0, error_category = NULL, {_NO_ERROR}", _WAS_LOST)
+PARK = Transition((PENDING,), _RUNNABLE, None, only_if="hold IS NULL")
+INHERIT_ERROR = Transition((PENDING,), _RUNNABLE, None, only_if="attempt = 0")
+DEBOUNCE = Transition((PENDING,), (None,), None, f"wait_key = '{HELD}'", "run_at IS NOT NULL")
+RELEASE = Transition((PENDING,), (None,), None, UNPARK, "run_at IS NOT NULL")
+# This includes cancelled jobs, because a replay keeps their time.
+WAKE = Transition(
+    (PENDING, CANCELLED), _RUNNABLE, None, f"run_at = :now, {UNPARK}", "(run_at IS NULL OR run_at > :now)"
+)
+
+# --- steps and sagas ----------------------------------------------------------------------------------------------
+
+SAVE_COMPENSATIONS = Transition((RUNNING,), _BEFORE_POINT, None, "expires_at = NULL")
+PASS_POINT = Transition((RUNNING,), _BEFORE_POINT, None, "compensation = 'past_point', expires_at = NULL")
+_NEXT_RUN = f"compensation = nullif(compensation, 'past_point'), error_category = NULL, {_NO_ERROR}, {_FRESH}"
+CONTINUE_AS_NEW = Transition((PENDING,), _RUNNABLE, None, _NEXT_RUN)
+START_OVER = Transition((PENDING,), _NO_SAGA, None, "compensation = NULL, run_at = :now")
+_BEGIN = "compensation = 'running', attempt = 0"
+COMPENSATE = Transition((PENDING,), _OUTSTANDING, PENDING, _BEGIN, hold=Hold.COMPENSATION)
+_COMPENSATED = "compensation = 'done', checkpoint_at = :now"  # retention counts from the checkpoint
+END_CANCELLED = Transition((PENDING,), _COMPENSATING, CANCELLED, _COMPENSATED)
+END_REJECTED = Transition((PENDING,), _COMPENSATING, DEAD, _COMPENSATED)
+HALT = Transition((PENDING,), _COMPENSATING, DEAD)
+CLOSE_CHILD = Transition((DEAD, CANCELLED), (None,), None, "compensation = 'done'")
+CLOSE_BLOCKED_CHILD = Transition((State.BLOCKED,), (None,), CANCELLED, "compensation = 'done'")
+
+# --- operators ----------------------------------------------------------------------------------------------------
+
+CANCEL = Transition((PENDING,), _NO_SAGA, CANCELLED, _BY_CANCEL)
+REQUEST_CANCEL = Transition((RUNNING,), (*_NO_SAGA, *_OUTSTANDING), None)  # only writes to `rowlock_cancel`
+APPLY_CANCEL = Transition((*ACTIVE, *DEAD_LETTERS), (None, Compensation.DROPPED), CANCELLED, _BY_CANCEL)
+CANCEL_SAGA = Transition(
+    (*ACTIVE, *DEAD_LETTERS), _OUTSTANDING, PENDING, f"{_BEGIN}, {_BY_CANCEL}", hold=Hold.COMPENSATION
+)
+FORCE_CANCEL = Transition((PENDING, *DEAD_LETTERS), SAGA, CANCELLED, f"{_DROP}, {_BY_CANCEL}")
+FORCE_REQUEST = Transition((RUNNING,), SAGA, None, _DROP)
+# The last error stays visible until the job finishes again.
+_AGAIN = f"{_FRESH}, error_category = CASE WHEN state = 'cancelled' THEN NULL ELSE error_category END"
+_KEPT_TIME = "CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
+REPLAY = Transition((*DEAD_LETTERS, CANCELLED), _RESUMABLE, PENDING, _AGAIN, run_at=_KEPT_TIME)
+REPLAY_COMPENSATIONS = Transition((DEAD,), _COMPENSATING, PENDING, _FRESH, hold=Hold.COMPENSATION)
+UNBLOCK = Transition((State.BLOCKED,), _RESUMABLE, PENDING, f"error_category = NULL, {_NO_ERROR}", run_at=":now")
+RESTART = Transition(REPLAY.sources, _NO_SAGA, PENDING, f"{_AGAIN}, {_DROP}", run_at=_KEPT_TIME)  # then START_OVER
+FORCE_RESTART = RESTART._replace(compensation=_ANY)
+RUN_NOW = Transition((PENDING,), _RUNNABLE, None, UNPARK)
+UPDATE = Transition((PENDING,), _RUNNABLE, None)
+REJOIN = UPDATE._replace(sets=UNPARK, only_if="hold IS NULL")  # an updated job leaves its place in a wait list
+PURGE = Transition(DEAD_LETTERS, _NO_SAGA, None)  # deletes the row
+FORCE_PURGE = PURGE._replace(compensation=_ANY)
+RERUN = Transition((State.SUCCEEDED,), (None,), None)  # inserts a copy
+
+
+def choose(job: Any, *choices: Transition) -> Transition | None:
+    """Return the first of these transitions that applies to a job."""
+    return next((each for each in choices if each.allows(job)), None)
+
+
+def is_abandoned(job: Any) -> bool:
+    """Return whether a saga is dead while its handler may still run.
+
+    No worker cancels such a job. A replay or an operator's cancel has to wait until the handler's worker has ended.
+    """
+    return job.state == DEAD and job.error_category == ErrorCategory.ABANDONED
+
+
+def for_cancel_request(job: Any) -> Transition | None:
+    """Return what a cancel request does to a job that no worker holds."""
+    is_decided = job.state == DEAD and (job.error_category == ErrorCategory.REJECTED or job.compensation in CLOSED)
+    return None if is_decided or is_abandoned(job) else choose(job, APPLY_CANCEL, CANCEL_SAGA)

@@ -1,0 +1,35 @@
+"""The actions that the dashboard offers for a job, by the table of transitions."""
+
+from __future__ import annotations
+
+from rowlock.features.steps.outstanding import COMPENSATION_JOBS
+from rowlock.model.settlement import State
+from rowlock.store.admin.cancel import CANCELS
+from rowlock.store.admin.records import JobRecord
+from rowlock.store.jobs import transitions
+
+_TRANSITIONS = {  # the most common first
+    "run_now": [transitions.RUN_NOW],
+    "cancel": [each._replace(sources=transitions.ACTIVE) for each in CANCELS],
+    "rerun": [transitions.RERUN],
+    "replay_runnable": [transitions.UNBLOCK],
+    "replay": [transitions.REPLAY, transitions.REPLAY_COMPENSATIONS],
+    "compensate": [transitions.CANCEL_SAGA._replace(sources=transitions.DEAD_LETTERS)],
+    "purge": [transitions.PURGE],
+}
+
+
+def offered(state: State) -> list[str]:
+    """Return the actions that can apply to jobs in this state."""
+    return [action for action, choices in _TRANSITIONS.items() if any(state in each.sources for each in choices)]
+
+
+def allowed(actions: list[str], *records: JobRecord) -> list[str]:
+    """Return those of the actions that apply to at least one of the jobs."""
+    return [each for each in actions if any(transitions.choose(job, *_TRANSITIONS[each]) for job in records)]
+
+
+def condition(action: str) -> str:
+    """Return the SQL condition that an action doesn't skip a job, if it is offered for the job's state."""
+    applies = f"({' OR '.join(each.condition for each in _TRANSITIONS[action])})"
+    return f"{applies} AND id NOT IN ({COMPENSATION_JOBS})" if action in {"cancel", "compensate", "purge"} else applies

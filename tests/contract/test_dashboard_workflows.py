@@ -1,0 +1,161 @@
+"""The Workflows page counts unfinished jobs by step, and each count leads to exactly its jobs (D7)."""
+
+from __future__ import annotations
+
+import asyncio
+import html
+import re
+from collections.abc import Callable
+from urllib.parse import parse_qsl
+
+import pytest
+
+from rowlock import Access, App, Backoff, Context, Dead, JobGroup, Signal, Snooze
+from rowlock.errors import ArgumentError
+from rowlock.testing import TestApp
+from support.tenants import Shop
+from support.visitor import EVE, Visitor, by_name
+
+go = Signal[int]("go on")
+Rows = dict[tuple[str, str], list[int]]
+
+
+def rows_of(visitor: Visitor) -> Rows:
+    """Return the jobs behind each count by state and step, after checking the count and the oldest job."""
+    rows: Rows = {}
+    page = html.unescape(visitor.get("/workflows").text)
+    for query, count, oldest in re.findall(r'"/jobs\?([^"]*)">(\d+)<.*?/jobs/(\d+)"', page, re.DOTALL):
+        ids = sorted(map(int, re.findall(r'id="record-[^"]*?(\d+)"', visitor.get(f"/jobs?{query}").text)))
+        assert (len(ids), ids[0]) == (int(count), int(oldest)), query
+        filter = dict(parse_qsl(query))
+        rows[filter["state"], filter["step"]] = ids
+    return rows
+
+
+def test_each_count_leads_to_its_jobs(app_factory: Callable[..., App], jobs: JobGroup) -> None:  # contract: D7
+    seen: list[Rows] = []
+
+    @jobs.job(name="part", max_attempts=1, timeout=30)
+    def part(how: str) -> None:
+        if how in {"parent", "compensating"}:
+            raise Snooze("1h")
+        assert how != "refund fails"
+
+    def ship(how: str) -> None:
+        errors = {"retries": OSError(), "bug": KeyError(), "snoozes": Snooze("1h")}
+        raise errors.get(how, Dead("no carrier"))
+
+    @jobs.job(name="order", max_attempts=2, timeout=30, retry_on=OSError, backoff=Backoff(600, 600))
+    def order(ctx: Context, how: str) -> None:
+        ctx.add_compensation("refund", part.prepare(how))
+        assert how != "early bug"
+        ctx.step("charge", str)
+        if how == "looks":
+            seen.append(rows_of(eve))
+        elif how == "waits":
+            ctx.wait_signal("ok", go, timeout="1d")
+        elif how == "parent":
+            ctx.child("parts", part.prepare(how))
+        elif how == "past the point":
+            ctx.point_of_no_return()
+            raise KeyError
+        else:
+            ctx.step("ship", ship, how)
+
+    @jobs.job(name="nap", max_attempts=1, timeout=30)
+    def nap(ctx: Context, name: str) -> None:
+        ctx.sleep(name, "1d")
+
+    app = app_factory(jobs)
+    with TestApp(app, allow_failures=True) as t:
+        eve = Visitor(app.dashboard(authorize=by_name), EVE)
+        assert "No workflow" in eve.text("/workflows")
+        looks = order.enqueue("looks").id
+        t.drain()
+        assert seen == [{("running", "charge"): [looks]}]
+
+        expected = {
+            ("dead", "None"): [order.enqueue("early bug").id],
+            ("dead", "charge"): [order.enqueue("past the point").id],
+            ("dead", "refund"): [order.enqueue("refund fails").id],
+            ("dead", "ship"): [order.enqueue("bug").id],
+            ("waiting", "refund"): [order.enqueue("compensating").id],
+            ("waiting", "ok"): [order.enqueue("waits").id for _ in range(2)],
+            ("waiting", "parts"): [order.enqueue("parent").id],
+            ("retrying", "ship"): [order.enqueue("retries").id],
+            ("scheduled", "ship"): [order.enqueue("snoozes").id],
+            **{("waiting", name): [nap.enqueue(name).id] for name in ("a", "A", "a ", "é :x %s'&")},
+        }
+        _, cancelled, due = order.enqueue("compensated"), nap.enqueue("a").id, nap.enqueue("a").id
+        t.drain()
+        t.jobs.cancel(cancelled)
+        t.jobs.run_now(due)
+        assert rows_of(eve) == expected | {("due", "a"): [due]}
+        labels = re.findall("needs a person|compensating|for a signal", eve.text("/workflows"))
+        assert labels == [*4 * ["needs a person"], "compensating", "for a signal"]
+
+        t.jobs.replay(job="order", state="dead", step="ship", compensation="outstanding")
+        assert rows_of(eve)["due", "ship"] == expected["dead", "ship"]
+        with pytest.raises(ArgumentError):
+            t.jobs.list(compensation="owed")
+
+
+def test_schemas_are_summed_as_far_as_the_user_may_see_them(monkeypatch: pytest.MonkeyPatch) -> None:  # contract: D7
+    monkeypatch.setattr("rowlock.web.pages.workflows.PAGE", 1)
+    app = Shop(["acme", "globex"]).app
+
+    @app.job(name="nap")
+    def nap(ctx: Context, name: str) -> None:
+        ctx.sleep(name, "1d")
+
+    with TestApp(app) as t:
+        for schema, name in [("globex", "rest"), ("acme", "rest"), ("globex", "doze")]:
+            nap.using(schema=schema).enqueue(name)
+            t.advance("1m")
+        t.drain()
+        ada = Visitor(app.dashboard(authorize=by_name))
+        assert rows_of(ada) == {("waiting", "rest"): [1, 1]}
+        assert "/in/default.globex/jobs/1" in ada.get("/workflows").text
+        assert "1 of 2 rows" in ada.text("/workflows")
+        eve = Visitor(app.dashboard(authorize=lambda _: Access(EVE, schemas=["acme"])))
+        assert rows_of(eve) == {("waiting", "rest"): [1]}
+
+
+@pytest.mark.databases("sqlite", reason="U18: only the template differs")
+def test_the_attempts_agree_with_their_list_after_a_replay(app_factory: Callable[..., App], jobs: JobGroup) -> None:
+    @jobs.job(name="fails", max_attempts=1, timeout=30)
+    def fails() -> None:
+        raise KeyError
+
+    with TestApp(app := app_factory(jobs), allow_failures=True) as t:
+        id, ada = fails.enqueue().id, Visitor(app.dashboard(authorize=by_name))
+        t.drain()
+        assert "Attempts 1 of 1 Time" in ada.text(f"/jobs/{id}")
+        t.jobs.replay(id)
+        assert "Attempts 0 of 1, plus 1 not counted" in ada.text(f"/jobs/{id}")
+
+
+def test_parallel_steps_count_at_the_unfinished_one(app_factory: Callable[..., App], jobs: JobGroup) -> None:
+    # contract: D7
+    @jobs.job(name="order", max_attempts=1, timeout=30)
+    async def order(ctx: Context) -> None:
+        begun, mailed = asyncio.Event(), asyncio.Event()
+
+        async def label() -> None:
+            begun.set()
+            await mailed.wait()
+            raise OSError
+
+        async def mail() -> None:
+            await begun.wait()
+            t.advance(1)
+            await ctx.astep("mail", asyncio.sleep, 0)
+            mailed.set()
+
+        await asyncio.gather(ctx.astep("label", label), mail())
+
+    with TestApp(app := app_factory(jobs), allow_failures=True) as t:
+        id = order.enqueue().id
+        t.drain()
+        assert t.steps(id)["mail"].status == "done"
+        assert rows_of(Visitor(app.dashboard(authorize=by_name))) == {("dead", "label"): [id]}

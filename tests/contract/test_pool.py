@@ -1,0 +1,161 @@
+"""When a pool opens, keeps and closes its connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import ExitStack, asynccontextmanager
+from time import monotonic
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.util import await_only
+
+from rowlock import App, BatchEnded
+from rowlock.errors import DatabaseUnavailable
+from rowlock.store.connections import pool
+from rowlock.store.connections.database import Database as Store
+from support.databases import Database
+from support.proxy import Proxy
+from support.waiting import BOUND, wait_until, wait_until_async, work_for
+
+pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has no logins")
+
+
+@pytest.fixture
+def proxy(migrated_database: Database) -> Iterator[Proxy]:
+    with Proxy(migrated_database.url) as made:
+        yield made
+
+
+@asynccontextmanager
+async def store(proxy: Proxy, **options: Any) -> AsyncGenerator[Store]:
+    db = Store("default", proxy.url, **options)
+    try:
+        yield db
+    finally:
+        proxy.mode("reset")
+        await db.aclose()
+
+
+def ping(conn: sa.Connection, _: Store, barrier: asyncio.Barrier | None = None) -> Any:
+    if barrier is not None:
+        await_only(barrier.wait())
+    conn.exec_driver_sql("SELECT 1").all()
+    return conn.connection.dbapi_connection
+
+
+async def burst(db: Store, size: int) -> set[Any]:
+    barrier = asyncio.Barrier(size)
+    return set(await asyncio.gather(*(db.aread(ping, barrier) for _ in range(size))))
+
+
+async def test_bursts_reuse_their_connections(proxy: Proxy) -> None:  # contract: C8
+    async with store(proxy) as db:
+        assert await burst(db, 8) == await burst(db, 8)
+        for _ in range(2):
+            with db.begin(), db.begin():
+                pass
+        assert proxy.logins == 8 + 2
+
+
+async def test_an_idle_pool_shrinks_to_one_connection(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: C8
+    monkeypatch.setattr(pool, "MAX_IDLE_S", 0.05)
+    async with store(proxy) as db:
+        await burst(db, 3)
+        await wait_until_async(lambda: proxy.connections == 1)
+        with ExitStack() as stack:
+            for _ in range(3):
+                stack.enter_context(db.engine().connect())
+        wait_until(lambda: proxy.connections == 2)
+
+
+async def test_a_hosts_process_keeps_a_connection_whose_login_was_slow(proxy: Proxy) -> None:  # contract: C8
+    async with store(proxy) as db:
+        db.max_idle_s = 0.01
+        db.run(ping)
+        wait_until(lambda: proxy.connections == 0)
+        proxy.pause(1)
+        first = db.run(ping)
+        await work_for(0.2)
+        assert db.run(ping) is first
+
+
+async def test_a_full_pool_says_so(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: C8
+    monkeypatch.setattr(pool, "MAX_WAIT_S", 0.01)
+    async with store(proxy, pool=1) as db:
+        with db.engine().connect(), pytest.raises(DatabaseUnavailable, match=r"pool .* is full"):
+            db.run(ping)
+        async with db.async_engine().connect():
+            with pytest.raises(DatabaseUnavailable, match=r"pool .* is full"):
+                await db.aread(ping)
+
+
+def test_a_keyed_enqueue_in_a_batch_needs_no_larger_pool(migrated_database: Database) -> None:  # contract: C8
+    app = App(migrated_database.url, settings={"database": {"default": {"pool": 1}}})
+
+    @app.job(max_attempts=1, timeout=30)
+    def work() -> None: ...
+
+    @app.job(max_attempts=1, timeout=30)
+    def then(batch: BatchEnded) -> None: ...
+
+    with app.batch(then=then) as batch:
+        assert work.using(batch=batch, key="a").enqueue().created
+    app.close()
+
+
+@pytest.mark.parametrize("idle_s", [0, 3600], ids=["ping", "statement"])
+async def test_silent_connections_cost_one_timeout(proxy: Proxy, monkeypatch: pytest.MonkeyPatch, idle_s: int) -> None:
+    # contract: K2
+    monkeypatch.setattr(pool, "IDLE_BEFORE_CHECK", idle_s)
+    async with store(proxy) as db:
+        old = await burst(db, 3)
+        proxy.silence()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(db.aread(ping), 0.1)
+        assert not old & await asyncio.wait_for(burst(db, 3), BOUND)
+
+
+async def test_a_timeout_keeps_the_connections_that_have_answered(proxy: Proxy) -> None:  # contract: K2
+    async with store(proxy) as db:
+        old, barrier = await burst(db, 2), asyncio.Barrier(2)
+        slow = asyncio.create_task(db.aread(ping, barrier))
+        await wait_until_async(lambda: barrier.n_waiting)
+        async with db.async_engine().connect():
+            slow.cancel()
+            await asyncio.wait([slow])
+        assert await db.aread(ping) in old
+
+
+async def test_refused_logins_back_off(proxy: Proxy) -> None:  # contract: K2
+    proxy.mode("reset")
+    async with store(proxy) as db:
+        errors = await asyncio.gather(*(db.aread(ping) for _ in range(15)), return_exceptions=True)
+        assert {type(each) for each in errors} == {DatabaseUnavailable}
+        assert proxy.logins <= 4
+        began_at = monotonic()
+        for _ in range(4):
+            with pytest.raises(DatabaseUnavailable):
+                db.run(ping)
+        assert monotonic() - began_at >= 0.05 + 0.1 + 0.2
+
+
+async def test_calls_share_the_open_connection_of_a_full_server(proxy: Proxy) -> None:  # contract: K2
+    proxy.max_connections = 1
+    async with store(proxy) as db:
+        first = await db.aread(ping)
+        assert set(await asyncio.gather(*(db.aread(ping) for _ in range(50)))) == {first}
+
+
+async def test_a_silent_login_holds_up_no_other(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: K2
+    monkeypatch.setattr(pool, "LOGIN_PATIENCE_S", 0.05)
+    async with store(proxy) as db:
+        proxy.after(b"")
+        silent = asyncio.create_task(db.aread(ping))
+        await proxy.cut.wait_async()
+        await db.aread(ping)
+        assert silent.cancel()
+        await asyncio.wait([silent])
