@@ -27,9 +27,11 @@ from bench import (
     snapshot,
     steps,
     tenants,
+    workflows,
 )
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
+from bench.overload import report as overload
 from bench.places import Place, persistent_place, place
 from bench.results import Results, read
 
@@ -39,6 +41,9 @@ KINDS = ("postgresql", "sqlite", "mariadb", "mysql")
 def main(arguments: list[str] | None = None) -> int:
     options = _options(arguments)
     results = Results(options.out, resume=options.resume)
+    has_missed = "overload" in options.parts and not _overload(options, results)
+    if options.parts == ["overload"]:  # it has its own server
+        return int(has_missed)
     kinds = [kind for kind in options.database or KINDS if _reachable(kind)]
     if kinds and "everyday" in options.parts:
         _everyday(kinds, options, results)
@@ -47,7 +52,7 @@ def main(arguments: list[str] | None = None) -> int:
             if part in PART:
                 with place(kind) as here:
                     PART[part](here, options, results)
-    return 0 if kinds else 1
+    return 0 if kinds and not has_missed else 1
 
 
 def _reachable(kind: str) -> bool:
@@ -66,9 +71,11 @@ def _first_line(error: BaseException) -> str:
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parts = ["everyday", *PART]
-    parser.add_argument("parts", nargs="*", choices=[*parts, []], help="all if none is named")
+    parser.add_argument("parts", nargs="*", choices=[*parts, "overload", []], help="all but overload if none is named")
     parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
-    parser.add_argument("--library", action="append", choices=["rowlock", *PEERS], help="of the everyday part")
+    parser.add_argument("--library", action="append", choices=["rowlock", *PEERS], help="of everyday and overload")
+    parser.add_argument("--rate", action="append", type=int, choices=overload.RATES, help="of the overload part")
+    parser.add_argument("--workers", action="append", type=int, choices=overload.WORKERS, help="of the overload part")
     parser.add_argument("--jobs", type=int, help="of one everyday, kinds, django or celery run: 3,000")
     parser.add_argument("--quick", action="store_true", help="a minute's look: small numbers, one round")
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
@@ -107,7 +114,10 @@ def _contenders(kinds: list[str], libraries: list[str]) -> list[tuple[str, str]]
         if importlib.util.find_spec(peer) and (has_redis if kind == "redis" else kind in kinds):
             pairs.append((peer, kind))
         else:
-            print(f"{peer}: left out, it needs its package and {kind}; see docs/performance.md", file=sys.stderr)
+            print(
+                f"{peer}: left out, it needs its package and {kind}; see docs/is-it-for-me/performance.md",
+                file=sys.stderr,
+            )
     return pairs
 
 
@@ -132,6 +142,37 @@ def _everyday(kinds: list[str], options: argparse.Namespace, results: Results) -
                 results.add(kind, "everyday", of, row, f"{name:<12}{library:<14}{text}")
     if options.out.exists():
         options.out.with_suffix(".svg").write_text(report.chart(report.panels(read(options.out))), encoding="utf-8")
+
+
+def _overload(options: argparse.Namespace, results: Results) -> bool:
+    """Return whether no aim was missed. Procrastinate's figures may come from an earlier run in the same file."""
+    from bench.overload.cells import LIBRARIES, Cell, measure  # it needs tests/ on the path
+
+    contenders = _contenders(["postgresql"], [name for name in options.library or LIBRARIES if name in LIBRARIES])
+    cells = {
+        Cell(library, workers, rate): {"library": library, "workers": workers, "rate": rate, "quick": options.quick}
+        for workers in options.workers or overload.WORKERS
+        for rate in options.rate or overload.RATES
+        for library, _ in contenders
+    }
+    if not cells:
+        raise SystemExit("The overload part runs only rowlock and, if it is installed, procrastinate.")
+    if missing := [cell for cell, of in cells.items() if not results.has("postgresql", "overload", of)]:
+        rows = measure(missing, options.out.with_suffix(".logs"), scale=0.05 if options.quick else 1)
+        for cell, row in zip(missing, rows, strict=True):
+            text = f"{cell.library:<14}workers {cell.workers}   rate {cell.rate:>3}   "
+            text += "   ".join(f"{figure} {value:g}" for figure, value in row.items())
+            version = importlib.metadata.version(cell.library)
+            results.add("postgresql", "overload", cells[cell], {**row, "version": version}, text)
+    figures = overload.latest(options.out, quick=options.quick)
+    options.out.with_suffix(".overload.svg").write_text(overload.chart(figures), encoding="utf-8")
+    if options.quick:  # its pause is shorter than any timeout, so it proves no aim
+        return True
+    rates = [cell.rate for cell in cells if cell.library == "rowlock" and cell.workers == 1]
+    verdicts = [(rate, *each) for rate in rates for each in overload.verdicts(figures, rate)]
+    for rate, verdict, text in verdicts:
+        print(f"{verdict:<8}one worker, {rate:>3} requests a second: {text}")
+    return all(verdict != "MISSED" for _, verdict, _ in verdicts)
 
 
 def _idle(here: Place, options: argparse.Namespace, results: Results) -> None:
@@ -185,6 +226,13 @@ def _steps(here: Place, options: argparse.Namespace, results: Results) -> None:
             cost = steps.measure(here.kind, library, scale, options.rounds, options.history // 10)
             text = "   ".join(f"{figure} {value:,.2f}" for figure, value in cost.items())
             results.add(here.kind, "steps", {"library": library}, cost, f"{library:<9}{text}")
+
+
+def _workflows(here: Place, options: argparse.Namespace, results: Results) -> None:
+    if not results.has(here.kind, "workflows", {}):
+        took = workflows.measure(here.kind, waiting := options.history // 10)
+        text = f"{took['page_ms']:,.0f} ms with {waiting:,} waiting jobs   its slowest list {took['list_ms']:,.0f} ms"
+        results.add(here.kind, "workflows", {}, took, text)
 
 
 def _continuation(here: Place, options: argparse.Namespace, results: Results) -> None:
@@ -255,20 +303,22 @@ def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
 
 
 def _celery(here: Place, options: argparse.Namespace, results: Results) -> None:
-    """Run the same Celery program on Rowlock and on Redis: empty tasks with each pool, and tasks of 20 ms."""
+    """Run the same Celery program on Rowlock and on Redis: empty tasks with each pool, tasks of 20 ms, and chains."""
     on_redis = _contenders([], [name for name in options.library or PEERS if name == "celery"])
-    for pool, work_ms in (("prefork", 0), ("threads", 0), ("prefork", 20)) if on_redis else ():
-        if results.has(here.kind, "celery", what := {"pool": pool, "work_ms": work_ms}):
+    cases = ("prefork", 0, False), ("threads", 0, False), ("prefork", 20, False), ("prefork", 0, True)
+    for pool, work_ms, is_chained in cases if on_redis else ():
+        if results.has(here.kind, "celery", what := {"pool": pool, "work_ms": work_ms, "chains": is_chained}):
             continue
         contenders = [("celery-on-rowlock", here.kind), *on_redis]
-        scenario = scenarios.Scenario(declared=20, work_ms=work_ms)
+        scenario = scenarios.Scenario(declared=20, work_ms=work_ms, is_chained=is_chained)
         with mock.patch.dict(os.environ, {POOL: pool}):
             rounds = [
                 [scenarios.measure(scenario, *each, options.jobs) for each in contenders] for _ in range(options.rounds)
             ]
         rate, base = (statistics.median(run["jobs_per_s"] for run in runs) for runs in zip(*rounds, strict=True))
         delay = statistics.median(ours["enqueues_per_s"] / theirs["enqueues_per_s"] for ours, theirs in rounds)
-        text = f"{pool:<8}{work_ms:>3} ms {rate:>7,.0f}/s   on Redis {base:>7,.0f}/s   ratio {rate / base:.2f}"
+        name = "chains" if is_chained else pool
+        text = f"{name:<8}{work_ms:>3} ms {rate:>7,.0f}/s   on Redis {base:>7,.0f}/s   ratio {rate / base:.2f}"
         row = {"rate": rate, "base": base, "ratio": rate / base, "delay_ratio": delay}
         row |= {"jobs": options.jobs, "runs": rounds}
         results.add(here.kind, "celery", what, row, f"{text}   of delay {delay:.2f}")
@@ -291,6 +341,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "schedules": _schedules,
     "steps": _steps,
     "continuation": _continuation,
+    "workflows": _workflows,
     "snapshot": _snapshot,
     "pages": _pages,
     "tenants": _tenants,

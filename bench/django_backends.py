@@ -61,7 +61,7 @@ def available(here: Place) -> list[str]:
     source = f"import importlib.util as u; print(*filter(u.find_spec, {list(LIBRARIES)}))"
     found = subprocess.check_output([PYTHON, "-c", source], text=True).split()
     if missing := sorted(LIBRARIES.keys() - found):
-        print(f"{here.kind}: {' and '.join(missing)} not installed; see docs/django.md", file=sys.stderr)
+        print(f"{here.kind}: {' and '.join(missing)} not installed; see contributing/performance.md", file=sys.stderr)
     return found if len(found) > 1 else []
 
 

@@ -17,8 +17,8 @@ from bench.places import Place, settle_down
 from rowlock import Access
 from rowlock.model.percentiles import BINS
 from rowlock.store import schema
-from rowlock.store.db import SqlContext
 from rowlock.store.history import COLUMNS, IDS_PER_BUCKET, Counters, add
+from rowlock.store.sql_context import SqlContext
 
 HISTORY = {
     "postgresql": "generate_series(1, {n}) AS g(i)",
@@ -66,14 +66,19 @@ def measure(place: Place, records: int, times: int = 7) -> dict[str, float]:
     [newest] = re.findall(r'id="record-(\d+)"', browser.get("/jobs").text)[:1]
     took: dict[str, float] = {}
     for path in (*PATHS, f"/jobs/{newest}"):
-        found: list[float] = []
-        for _ in range(1 if "search=" in path else times):
-            begun = time.perf_counter()
-            assert browser.get(path).status_code == 200, path
-            found.append((time.perf_counter() - begun) * 1_000)
-        took[path.replace(newest, "ID")] = statistics.median(found)
+        took[path.replace(newest, "ID")] = median_ms(browser, path, 1 if "search=" in path else times)
     app.close()
     return took
+
+
+def median_ms(browser: TestClient, path: str, times: int) -> float:
+    """Load a page several times, and return the median milliseconds."""
+    found: list[float] = []
+    for _ in range(times):
+        begun = time.perf_counter()
+        assert browser.get(path).status_code == 200, path
+        found.append((time.perf_counter() - begun) * 1_000)
+    return statistics.median(found)
 
 
 def _is_loaded(place: Place) -> bool:

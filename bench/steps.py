@@ -107,7 +107,7 @@ def measure(database: str, library: str, scale: float, rounds: int, waiting: int
             for figure, values in zip(Usage._fields, zip(*net, strict=True), strict=True):
                 figures[f"{name}_{figure}"] = statistics.median(values) / jobs / more
         if library == "rowlock":  # in DBOS, each waiting job has a thread
-            _add_waiting_jobs(here, waiting)
+            add_waiting_jobs(here, waiting)
             time.sleep(scale)
             full = idle_ms()
             figures |= {"idle_cpu_ms_per_s": 1000 * idle.cpu_ms, "waiting_cpu_ms_per_s": 1000 * full.cpu_ms}
@@ -239,7 +239,7 @@ def _dbos(here: Place, end: Callable[[], None]) -> Generator[Library]:
         dbos.destroy(destroy_registry=True)
 
 
-def _add_waiting_jobs(here: Place, count: int) -> None:
+def add_waiting_jobs(here: Place, count: int) -> None:
     """Write jobs as their waits leave them. A third each sleeps, waits for a signal, and waits for one shared child."""
     with closing(App(here.url, max_attempts=1, timeout=TIMEOUT_S)) as app:
         later = app.job(name="child")(_same).using(delay="1d")

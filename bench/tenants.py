@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 from bench.places import Place
 from rowlock import Access, App
 from rowlock.store import history, migrations, workers
-from rowlock.store.database import Database
+from rowlock.store.connections.database import Database
 from rowlock.web import status_cache
 
 PATHS = ("/failures", "/queues", "/jobs?search=order+7")

@@ -65,6 +65,7 @@ def _celery(url: str | None, slots: int, jobs: list[Function]) -> Program:
     for name in [name for name in os.environ if name.startswith("CELERY_")]:
         del os.environ[name]  # CELERY_BROKER_URL would win over `broker`, and lead to a real server
     app = Celery("bench", broker=url)
+    app.set_default()  # in place of the attached application of an earlier run
     app.conf.update(worker_pool=os.environ.get(POOL, "prefork"), worker_concurrency=slots)
     # With `acks_late` a job survives its worker, as in the other libraries.
     return Program(

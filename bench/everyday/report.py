@@ -75,7 +75,7 @@ def table(found: Panels) -> str:
 
 
 def number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}"
+    return f"{value:,.0f}" if value >= 100 or isinstance(value, int) else f"{value:.1f}"
 
 
 def publish(results: Path, docs: Path) -> None:
@@ -84,9 +84,9 @@ def publish(results: Path, docs: Path) -> None:
     if not (found := panels(rows)):
         raise SystemExit(f"{results} has no everyday results; run make bench ARGS=everyday")
     (docs / "assets/performance.svg").write_text(chart(found), encoding="utf-8")
-    page = docs / "performance.md"
+    page = docs / "is-it-for-me/performance.md"
     before, _, after = page.read_text(encoding="utf-8").split(MARK)
-    image = "![Bar chart of the table below](assets/performance.svg)"
+    image = "![Bar chart of the table below](../assets/performance.svg)"
     day = time.strftime("%Y-%m-%d", time.gmtime(rows[-1]["at"]))
     text = f"\n\n{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured.\n\n"
     page.write_text(MARK.join([before, text, after]), encoding="utf-8")

@@ -43,6 +43,8 @@ class Scenario(NamedTuple):
     delay_ms: int = 0
     light: bool = False
     is_large: bool = False
+    is_chained: bool = False
+    """Whether the backlog consists of Celery's chains, with two tasks each."""
 
 
 SCENARIOS = {
@@ -117,7 +119,7 @@ def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[
             percentiles = statistics.quantiles(waits, n=100, method="inclusive")
             return {"p50_ms": percentiles[49], "p99_ms": percentiles[98]}
         began = time.process_time()
-        enqueue_s = _enqueue(program, jobs)
+        enqueue_s = (_enqueue_chains if scenario.is_chained else _enqueue)(program, jobs)
         enqueue_cpu_s = time.process_time() - began
         with _worker(scenario, library, here.url) as worker:
             worker.wait_for(WARM_UP)
@@ -185,6 +187,14 @@ def _enqueue(program: Program, jobs: int, per_second: int = 0) -> float:
         if per_second:
             time.sleep(max(0, began + number / per_second - time.monotonic()))
         program.enqueuers[number % len(program.enqueuers)](time.time())
+    return time.monotonic() - began
+
+
+def _enqueue_chains(program: Program, jobs: int) -> float:
+    """Send `jobs` tasks of Celery in chains of two. Return the seconds that it took."""
+    began, task = time.monotonic(), program.app.tasks["job0"]
+    for _ in range(0, jobs, 2):
+        (task.si(time.time()) | task.si(time.time())).delay()
     return time.monotonic() - began
 
 

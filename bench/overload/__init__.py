@@ -1,0 +1,1 @@
+"""Workers on a server that answers only a few requests a second."""
