@@ -7,12 +7,13 @@ make fmt       formats the code
 make docs      the documentation as a site, in site/
 make chaos     a workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
 make mutants   removes each ownership check in a copy, and shows which test fails; ARGS=--chaos plants bugs instead
-make bench     compares with other libraries
+make bench     compares with other libraries; ARGS=overload does so on a slow server
 make pictures  takes the dashboard's screenshots, with Chromium, and records the demo; ONLY=dashboard or ONLY=demo
 make dist      builds the sdist and the wheel, and tries them on the oldest and newest Python; needs micromamba
 make lock      updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
 
 ARGS="…" is passed to the tool. `make venv` only installs the development tools, and `make clean` removes them.
+`make venv-compiled` adds mysqlclient and uWSGI, which can need a C compiler.
 endef
 
 define SUITES
@@ -41,14 +42,15 @@ endef
 
 VENV := .venv
 BIN := $(VENV)/bin
-STAMP := $(VENV)/.installed
+# Under CI, no test may be skipped for a missing package.
+STAMP := $(VENV)/$(if $(filter true,$(CI)),.compiled,.installed)
 SUITE := main
 WORKERS ?= 3
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help demo test check fmt docs chaos mutants bench pictures dist lock venv clean
+.PHONY: help demo test check fmt docs chaos mutants bench pictures dist lock venv venv-compiled clean
 .DEFAULT_GOAL := help
 
 help:
@@ -57,9 +59,14 @@ help:
 # --- environments: .venv has the development tools, and each one in .venvs has what one target needs ---
 
 venv: $(STAMP)
+venv-compiled: $(VENV)/.compiled
 
-$(STAMP): pyproject.toml requirements-dev.txt .ci/venv
+$(VENV)/.installed: pyproject.toml requirements-dev.txt .ci/venv
 	@bash .ci/venv $(VENV)
+	@touch $@
+
+$(VENV)/.compiled: $(VENV)/.installed
+	@bash .ci/venv $(VENV) --group dev-compiled
 	@touch $@
 
 PACKAGES_demo = --editable .
@@ -72,7 +79,7 @@ PACKAGES_dist = uv twine 'readme-renderer[md]'
 	@touch $@
 
 lock: $(STAMP)
-	$(BIN)/uv pip compile --quiet pyproject.toml --extra dev --extra dev-compiled --universal --python-version 3.11 \
+	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev --group dev-compiled --universal --python-version 3.11 \
 		--no-annotate --custom-compile-command "make lock" --output-file requirements-dev.txt $(ARGS)
 
 clean:
@@ -134,7 +141,7 @@ chaos: $(STAMP)
 		$(call given,DURATION,--duration=) $(call given,JOBS,--jobs=) $(call given,FAULTS,--faults=) $(ARGS)
 
 bench: $(STAMP)
-	$(BIN)/python -m bench $(ARGS)
+	PYTHONPATH=tests$${PYTHONPATH:+:$$PYTHONPATH} $(BIN)/python -m bench $(ARGS)
 
 # --- checks: each is a target, so that `make --keep-going check` runs them all ---
 

@@ -37,3 +37,32 @@ jobs:
       - run: .ci/run "$PART"
         env:
           PART: ${{ matrix.part }}
+      - name: A few kill tests
+        if: matrix.part == 'main'
+        run: make test SUITE=kill WORKERS=0
+        env:
+          ARGS: -m "sqlite or postgresql" tests/kill/test_crash.py tests/kill/test_frozen_worker.py tests/kill/test_transactional.py
+
+  desktop:
+    name: ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}-latest
+    timeout-minutes: 10
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { system: windows, python: .venv/Scripts/python }
+          - { system: macos, python: .venv/bin/python }
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m venv .venv
+      - run: ${{ matrix.python }} -m pip install --constraint requirements-dev.txt .
+      - run: ${{ matrix.python }} -m rowlock demo
