@@ -25,6 +25,7 @@ extra_css:
 extra:
   generator: false
 markdown_extensions:
+  - admonition
   - attr_list
   - md_in_html
   - pymdownx.highlight
@@ -58,72 +59,84 @@ plugins:
             show_source: false
 nav:
   - Home: index.md
-  - Getting started: getting-started.md
+  - Tutorial:
+      - 1. Your first job: tutorial/first-job.md
+      - 2. Recover from a failure: tutorial/failure.md
+      - 3. Test the shop: tutorial/test.md
+      - 4. Schedule a report: tutorial/schedule.md
+      - 5. Charge and ship an order: tutorial/workflow.md
+      - 6. Deploy the shop: tutorial/deploy.md
   - How do I…?: how-to.md
   - FAQ: faq.md
   - Glossary: glossary.md
-  - Set up:
-      - Connect to your database: connecting.md
-      - Django: django.md
-      - Flask: flask.md
-      - FastAPI: fastapi.md
-  - Switch to Rowlock:
-      - From Celery: from-celery.md
-      - Celery's tasks to plain jobs: celery-to-jobs.md
-      - From RQ: from-rq.md
-      - From Procrastinate: from-procrastinate.md
-  - Write jobs:
-      - Transactions: transactions.md
-      - Arguments and serialization: payloads.md
-      - Retries, backoff and timeouts: retries.md
-      - Unique jobs: unique-jobs.md
-      - Cancellation and pausing: cancellation.md
-      - Results: results.md
-      - Progress: progress.md
-      - Durable workflows: steps.md
-      - Sagas and compensations: sagas.md
-      - LLM agents: agents.md
-      - Batches and callbacks: batches.md
-      - Middleware and hooks: middleware.md
-      - Testing: testing.md
-  - Decide when jobs run:
-      - Priorities, queues and delays: priorities.md
-      - Periodic jobs (cron): schedules.md
-      - Concurrency and rate limits: limits.md
-      - Locks (one job at a time): locks.md
-      - Debounce and expiry: debounce.md
-      - Fairness between tenants: fairness.md
-  - Connect other systems:
-      - Your own table as a queue: queue-tables.md
-      - Enqueue from SQL or another language: from-sql.md
-      - Outbox and webhooks: outbox.md
-  - Run in production:
-      - Deployment and graceful shutdown: deployment.md
-      - Long-running jobs and crashes: long-jobs.md
-      - Retention of old jobs: retention.md
-      - Multi-tenancy and database schemas: schemas.md
-      - High availability and scaling: high-availability.md
-      - Scale out on Citus: citus.md
-  - Watch and repair:
-      - Dashboard: dashboard.md
-      - Troubleshooting: status.md
-      - Failed jobs and dead letters: failures.md
-      - Search and list jobs: search.md
-      - Logs, metrics and health checks: monitoring.md
-      - Sentry: sentry.md
+  - Guides:
+      - Set up:
+          - Connect to your database: guides/set-up/connecting.md
+          - Django: guides/set-up/django.md
+          - Flask: guides/set-up/flask.md
+          - FastAPI: guides/set-up/fastapi.md
+      - Switch to Rowlock:
+          - From Celery: guides/switch/from-celery.md
+          - Celery's tasks to plain jobs: guides/switch/celery-to-jobs.md
+          - From RQ: guides/switch/from-rq.md
+          - From Procrastinate: guides/switch/from-procrastinate.md
+      - Write jobs:
+          - Jobs: guides/write-jobs/jobs.md
+          - Transactions: guides/write-jobs/transactions.md
+          - Arguments and serialization: guides/write-jobs/payloads.md
+          - Retries, backoff and timeouts: guides/write-jobs/retries.md
+          - Unique jobs: guides/write-jobs/unique-jobs.md
+          - Cancellation and pausing: guides/write-jobs/cancellation.md
+          - Results: guides/write-jobs/results.md
+          - Progress: guides/write-jobs/progress.md
+          - Durable workflows: guides/write-jobs/steps.md
+          - Sagas and compensations: guides/write-jobs/sagas.md
+          - LLM agents: guides/write-jobs/agents.md
+          - Batches and callbacks: guides/write-jobs/batches.md
+          - Middleware and hooks: guides/write-jobs/middleware.md
+          - Testing: guides/write-jobs/testing.md
+      - Decide when jobs run:
+          - Priorities, queues and delays: guides/when-jobs-run/priorities.md
+          - Periodic jobs (cron): guides/when-jobs-run/schedules.md
+          - Concurrency and rate limits: guides/when-jobs-run/limits.md
+          - Locks (one job at a time): guides/when-jobs-run/locks.md
+          - Debounce and expiry: guides/when-jobs-run/debounce.md
+          - Fairness between tenants: guides/when-jobs-run/fairness.md
+      - Connect other systems:
+          - Your own table as a queue: guides/other-systems/queue-tables.md
+          - Enqueue from SQL or another language: guides/other-systems/from-sql.md
+          - Outbox and webhooks: guides/other-systems/outbox.md
+      - Run in production:
+          - Deployment and graceful shutdown: guides/production/deployment.md
+          - Workers: guides/production/workers.md
+          - Long-running jobs and crashes: guides/production/long-jobs.md
+          - Retention of old jobs: guides/production/retention.md
+          - Multi-tenancy and database schemas: guides/production/schemas.md
+          - High availability and scaling: guides/production/high-availability.md
+          - Scale out on Citus: guides/production/citus.md
+      - Watch and repair:
+          - Dashboard: guides/watch-and-repair/dashboard.md
+          - Troubleshooting: guides/watch-and-repair/status.md
+          - Failed jobs and dead letters: guides/watch-and-repair/failures.md
+          - Search and list jobs: guides/watch-and-repair/search.md
+          - Logs, metrics and health checks: guides/watch-and-repair/monitoring.md
+          - Sentry: guides/watch-and-repair/sentry.md
   - Reference:
-      - Jobs and their options: jobs.md
-      - Settings: settings.md
-      - Commands: cli.md
-      - Errors: errors.md
-      - SQL tables: tables.md
-      - Python API: api.md
-      - Types and exceptions: api-types.md
-      - Test kit and integrations: api-extras.md
+      - Job options and context: reference/job-options.md
+      - Schedule rules: reference/schedule-rules.md
+      - Workflow rules: reference/workflow-rules.md
+      - Django options: reference/django-options.md
+      - Settings: reference/settings.md
+      - Commands: reference/cli.md
+      - Errors: reference/errors.md
+      - SQL tables: reference/tables.md
+      - Python API: reference/api.md
+      - Types and exceptions: reference/api-types.md
+      - Test kit and integrations: reference/api-extras.md
   - Is it for me?:
-      - Compared with others: comparison.md
-      - Performance: performance.md
-      - Chaos testing: chaos.md
-      - Stability: stability.md
-      - Foundations: foundations.md
-      - Design and guarantees: design.md
+      - Compared with others: is-it-for-me/comparison.md
+      - Performance: is-it-for-me/performance.md
+      - Chaos testing: is-it-for-me/chaos.md
+      - Stability: is-it-for-me/stability.md
+      - Foundations: is-it-for-me/foundations.md
+      - Design and guarantees: is-it-for-me/design.md

@@ -36,6 +36,11 @@ def pay_back(idempotency_key: str) -> None:
     print(f"refunded {idempotency_key}")
 
 
+def ship(labels: list[str]) -> str:
+    """Stands for the carrier, which can't bring a parcel back."""
+    return f"shipped {', '.join(labels)}"
+
+
 def book(ctx: Context, payment: str, cents: int) -> None:
     ctx.connection.execute(ledger.insert().values(payment=payment, cents=cents))
 
@@ -60,7 +65,7 @@ def refund(ctx: Context, payment: str) -> None:
 @app.job(name="orders.fulfil", keep_result="30d")
 def fulfil(ctx: Context, order: int, cents: int, cool_off: str = "14d") -> str:
     payment = f"{ctx.id}:{ctx.run_number}"
-    # This runs after a cancel, a failed label, a refusal, or three days without an answer.
+    # This runs after a cancel, a refusal, or three days without an answer.
     ctx.add_compensation("refund", refund.prepare(payment))
     ctx.step("charge", pay, cents, payment)
     ctx.transaction("book", book, ctx, payment, cents)
@@ -68,7 +73,8 @@ def fulfil(ctx: Context, order: int, cents: int, cool_off: str = "14d") -> str:
     if not ctx.wait_signal("approval", approval, timeout="3d").approved:
         raise Dead("the order wasn't approved")
     ctx.sleep("cool off", cool_off)
-    return f"shipped {', '.join(labels)}"
+    ctx.point_of_no_return()
+    return ctx.step("ship", ship, labels)
 
 
 if __name__ == "__main__":

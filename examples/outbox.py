@@ -4,7 +4,7 @@
 
 pays two orders and tells a web hook of each. A small receiver in this program stands in for the other system, and loses
 its first answer; HOOK_URL names a real one. The rows are in shop.db, in the folder you are in; DATABASE_URL names
-another database. docs/outbox.md says more, also about brokers.
+another database. docs/guides/other-systems/outbox.md says more, also about brokers.
 
 The message is the job of a job. It is written in the transaction of the order, so it exists exactly if the order is
 paid. A worker sends it until the receiver has accepted it: at least once, each time with the same Idempotency-Key. What
