@@ -27,6 +27,7 @@ from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabas
 from rowlock.store.dialects.mysql import connecting
 from rowlock.store.dialects.mysql.tls import Mode
 from rowlock.store.dialects.postgresql.connecting import SEVERAL_HOSTS_DEFAULTS, recipe
+from rowlock.store.dialects.postgresql.notifications import AsyncpgNotifications
 from rowlock.store.dialects.postgresql.session import StartupParameters
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance.listener import Listener
@@ -431,6 +432,37 @@ async def test_a_worker_listens_with_each_driver(dialect: str, driver: str, monk
             await wait_until_async(lambda: heard == [None, None])
             app.databases["default"].run(lambda conn, _: conn.exec_driver_sql("NOTIFY rowlock, 'mail'"))
             await wait_until_async(lambda: {"mail"} in heard)
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_the_listener_sees_a_loss_that_its_driver_reports_after_closing_the_socket(
+    dialect: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: K4. With TLS, asyncio closes the socket one iteration before it tells asyncpg. A poll can end between.
+    server, poll, heard, losses = secured(dialect), AsyncpgNotifications.poll, [], []
+
+    def poll_with_late_report(self: AsyncpgNotifications) -> Any:
+        try:
+            return poll(self)
+        except ConnectionResetError:
+            losses.append(self)
+            if len(losses) > 2:
+                raise
+            return set()
+
+    monkeypatch.setattr(AsyncpgNotifications, "poll", poll_with_late_report)
+    monkeypatch.setattr(Listener, "_dispatch", lambda _, notified: heard.append(notified))
+    monkeypatch.setattr("rowlock.worker.maintenance.listener.IDLE_HEARTBEAT_S", 3_600)
+    engine = engine_of(server.new_url("strict"), "asyncpg", connect_args=tls_arguments(server, "asyncpg", server.ca))
+    async with opened(engine) as app:
+
+        @app.job(name="ping", max_attempts=1, timeout=30)
+        def ping() -> None: ...
+
+        async with app.worker():
+            await wait_until_async(lambda: None in heard)
+            server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'")
+            await wait_until_async(lambda: len(losses) > 2 and heard.count(None) > 1)
 
 
 @pytest.mark.parametrize(("dialect", "driver"), [("postgresql", "psycopg2"), *on_mysql(("mysqldb",), ("pymysql",))])
