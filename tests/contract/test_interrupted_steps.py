@@ -334,7 +334,18 @@ def test_a_step_in_finally_hides_no_error_that_has_cancelled_a_step(shop: Shop, 
 
 
 @only_logic
-def test_a_second_replay_retries_a_failure_that_a_timeout_has_hidden(shop: Shop, bank: Bank) -> None:  # contract: U5
+@pytest.mark.parametrize(
+    ("then", "state", "calls"),
+    [
+        ("mended", "succeeded", ["charge"]),
+        ("still broken", "dead", ["charge"]),
+        ("caught", "succeeded", []),
+        ("given up", "dead", ["refund"]),
+    ],
+)
+def test_a_replay_retries_an_uncaught_failure_that_a_timeout_has_hidden(
+    shop: Shop, bank: Bank, then: str, state: str, calls: list[str]
+) -> None:  # contract: U5
     async def charge(ctx: Context, failed: asyncio.Event) -> None:
         try:
             await ctx.astep("charge", shop.fail if shop.broken else shop.note, "charge")
@@ -344,7 +355,7 @@ def test_a_second_replay_retries_a_failure_that_a_timeout_has_hidden(shop: Shop,
     async def reserve(ctx: Context, failed: asyncio.Event) -> None:
         await failed.wait()
         await ctx.astep("reserve", shop.note, "reserve")
-        if shop.broken:
+        if not replays:
             time_out()
             await asyncio.Event().wait()
 
@@ -353,14 +364,16 @@ def test_a_second_replay_retries_a_failure_that_a_timeout_has_hidden(shop: Shop,
         await ctx.aadd_compensation("refund", bank.refund.prepare())
         failed = asyncio.Event()
         error, _ = await asyncio.gather(charge(ctx, failed), reserve(ctx, failed), return_exceptions=True)
-        if error:
+        if error and then == "given up":
+            raise Dead("declined") from error
+        if error and then != "caught":
             raise error
 
     shop.broken.add(0)
-    id = order.enqueue().id
+    id, replays = order.enqueue().id, list[object]()
     assert (shop.run(id), shop.calls) == ("dead", ["charge", "reserve"])
-    shop.broken.clear()
-    shop.t.jobs.replay(id)  # only this attempt shows that the handler doesn't catch the failure
-    assert (shop.run(id), shop.calls[2:]) == ("dead", [])
-    shop.t.jobs.replay(id)
-    assert (shop.run(id), shop.calls[2:]) == ("succeeded", ["charge"])
+    assert "failed_step" not in shop.t.jobs.explain(id).facts
+    if then != "still broken":
+        shop.broken.clear()
+    replays.append(shop.t.jobs.replay(id))
+    assert (shop.run(id), shop.calls[2:]) == (state, calls)

@@ -52,7 +52,7 @@ class StepsFeature(Feature):
         if restart:
             continuation.restart(conn, db, job_ids)
         else:
-            sql.forget_failures(conn, job_ids)
+            sql.replay_failures(conn, db, job_ids)
             sql.replay_children(conn, db, job_ids)
 
     @override

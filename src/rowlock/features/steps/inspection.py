@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import select, text
+from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import outstanding
@@ -17,7 +17,7 @@ from rowlock.features.steps.sql import UNREAD
 from rowlock.features.steps.waking import signals, waiting_parents
 from rowlock.model.durations import about, in_utc
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import Hold, State
+from rowlock.model.settlement import ErrorCategory, Hold, State
 from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import schema
@@ -146,7 +146,7 @@ def _info(row: Any, job: Any, children: list[Any], *, values: bool) -> StepInfo:
         status=status,
         started_at=row.started_at,
         saved_at=row.saved_at,
-        until=None if row.kind == StepKind.CHILDREN else row.until,
+        until=row.until if row.kind in {StepKind.SLEEP, StepKind.SIGNAL} else None,
         signal=row.signal_name or None,
         batch=row.batch,
         children={each.job_state: each.jobs for each in children},
@@ -170,14 +170,23 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     if saga := outstanding.explain(conn, id, state):
         clauses.append(saga[0])
         facts |= saga[1]
-    failed = select(_s.name).where(_s.job_id == id, _s.status == StepStatus.FAILED.value).order_by(_s.number.desc())
-    if state is State.DEAD and facts.get("compensation") not in GIVEN_UP and (name := conn.scalar(failed.limit(1))):
+    if state is State.DEAD and facts.get("compensation") not in GIVEN_UP and (name := _kept_failure(conn, id)):
         clauses.append(
             f"a replay doesn't retry step {name!r}, because a later step may have undone the work. If that failure "
             "ends the job, catch it in the handler, or repeat every step with --restart (and --force for a saga)"
         )
         facts["failed_step"] = name
     return (", and ".join(clauses), facts) if clauses else None
+
+
+def _kept_failure(conn: Connection, id: int) -> str | None:
+    """Return the newest step of a dead job whose failure a replay is known to keep."""
+    failed = select(_s.name).where(_s.job_id == id, _s.status == StepStatus.FAILED.value).order_by(_s.number.desc())
+    category = conn.scalar(select(schema.job.c.error_category).where(schema.job.c.id == id))
+    if category not in {ErrorCategory.FAILED, ErrorCategory.REJECTED}:  # the handler didn't get to `Journal.reopen`
+        own_latest = conn.scalar(select(func.max(_s.number)).where(_s.job_id == id, _s.in_order == 1))
+        failed = failed.where(_s.number < (own_latest or 0))
+    return conn.scalar(failed.limit(1))
 
 
 def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:

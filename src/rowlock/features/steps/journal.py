@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn
 
@@ -259,14 +260,26 @@ class Journal:
         self.failures.append(Failure(error := _error_of(failed), failed, if_fatal, cause))
         return error
 
-    def reopen(self, name: str) -> Operation[None]:
-        """Let a replay retry a step whose failure ends the job, although a sibling's step has saved it as caught."""
+    def reopen(self, names: list[str], *, is_decision: bool) -> Operation[None]:
+        """Let a replay retry the steps whose failures end the job, although a sibling's step has saved them as caught.
+
+        If the job has been replayed since they failed, it goes on now. A timeout or a crash can end it before this.
+        """
+        steps = [step for name in names if (step := self._retryable(name))]
+        was_replayed = 0 < len(steps) == len(names) and all(step.is_replayed_failure for step in steps)
+        at_once = was_replayed and not is_decision and not any(each.error for each in self.failures)
+        for step in steps:
+            yield own(partial(sql.reopen, db=self.db, record=self.record, failed=step, at_once=at_once))
+        if at_once:
+            self.leaving = Snooze(timedelta(0))
+
+    def _retryable(self, name: str) -> Checkpoint | None:
+        """Return a step that is saved as failed, unless it has led to others. Those may have undone the work."""
         steps = self._steps or {}
         if (failed := steps.get(key_of(name, StepKind.STEP))) is None or failed.status is not StepStatus.FAILED:
-            return
+            return None
         went_on = name in self.handled or any(it.in_order and it.number > failed.number for it in steps.values())
-        if not went_on:  # or those steps may have undone the work, as a refund does
-            yield own(lambda conn: sql.reopen(conn, self.db, self.record, failed))
+        return None if went_on else failed
 
     def cancel(self, name: str, kind: StepKind) -> None:
         """Note that the handler has cancelled a step."""

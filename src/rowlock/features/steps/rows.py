@@ -144,7 +144,7 @@ class Checkpoint(NamedTuple):
     signal_name: str | None = None
     """The name of the signal that ends the wait."""
     until: datetime | None = None
-    """When a sleep ends, or a wait for a signal times out. A wait for children has it only after a replay."""
+    """When a sleep ends, or a wait for a signal times out. Children and failed calls get it from a replay."""
     batch: int | None = None
     in_order: bool = False
     """Whether the handler's own task or thread took the step. Every later attempt must then come to it."""
@@ -158,6 +158,11 @@ class Checkpoint(NamedTuple):
     def is_over(self) -> bool:
         """Whether the step never runs or waits again."""
         return self.status not in {StepStatus.WAITING, StepStatus.AGAIN}
+
+    @property
+    def is_replayed_failure(self) -> bool:
+        """Whether this is a failed call, and its job has been replayed since."""
+        return self.kind in CALLS and self.until is not None
 
     @property
     def is_progress(self) -> bool:

@@ -573,8 +573,8 @@ class StepRunner:
         for step in self._last_rows(value, error):
             yield from journal.save(step)
         if journal.leaving is None and isinstance(error, Exception) and self._is_final(error):
-            for name in _failed_steps(raised):
-                yield from journal.reopen(name)
+            is_decision = isinstance(error, Dead) or (isinstance(error, StepFailed) and error.is_decision)
+            yield from journal.reopen(_failed_steps(raised), is_decision=is_decision)
 
     def _last_rows(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
         """Return the rows for the failures after which the handler has taken no other step."""

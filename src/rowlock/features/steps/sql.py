@@ -133,13 +133,13 @@ def pass_point(conn: Connection, db: SqlContext, record: Claimed, steps: Sequenc
     return True
 
 
-def reopen(conn: Connection, db: SqlContext, record: Claimed, failed: Checkpoint) -> None:
-    """Let a replay try a failed step again, without first getting back to a sibling's wait. Raises `LeaseLost`."""
+def reopen(conn: Connection, db: SqlContext, record: Claimed, failed: Checkpoint, *, at_once: bool) -> None:
+    """Let a replay, or with `at_once` the next attempt, try a failed step again. Raises `LeaseLost`."""
     change, own = schema.step.update(), _s.job_id == record.id
-    later = own & (_s.number > failed.number)
+    step, later = own & (_s.name == failed.name) & (_s.kind == failed.kind.value), own & (_s.number > failed.number)
     with db.transaction(conn):
         hold(conn, db, record)
-        conn.execute(change.where(own, _s.name == failed.name, _s.kind == failed.kind.value).values(status="again"))
+        conn.execute(schema.step.delete().where(step) if at_once else change.where(step).values(status="again"))
         conn.execute(schema.step.delete().where(later, _s.status == "cancelled"))  # by its `TaskGroup`
         conn.execute(change.where(later, _s.kind.in_(sorted(WAITS))).values(number=0))  # or a wait would still count
 
@@ -250,11 +250,17 @@ def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     _end_waits(conn, db, ids, StepKind.SLEEP)
 
 
-def forget_failures(conn: Connection, ids: Sequence[int]) -> None:
-    """Let these replayed jobs call the functions again whose failures have ended their attempts."""
-    failed = [_s.kind.in_(sorted(kind.value for kind in CALLS)), _s.status == StepStatus.AGAIN.value]
-    if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *failed)).scalars().all():
-        conn.execute(schema.step.delete().where(_s.job_id.in_(found), *failed))
+def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+    """Let these replayed jobs call the functions again whose failures have ended their attempts.
+
+    Failures that were saved as caught only get a mark. The next attempt shows whether the handler really catches them.
+    """
+    call = _s.kind.in_(sorted(kind.value for kind in CALLS))
+    uncaught, caught = _s.status == StepStatus.AGAIN.value, _s.status == StepStatus.FAILED.value
+    if found := set(conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), call, uncaught | caught))):
+        these = _s.job_id.in_(found) & call
+        conn.execute(schema.step.delete().where(these, uncaught))
+        conn.execute(schema.step.update().where(these, caught).values(until=database_now(conn, db)))
 
 
 def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
