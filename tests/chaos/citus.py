@@ -8,9 +8,11 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import sqlalchemy as sa
 
+from chaos.causes import ABANDONED_FOR
 from chaos.faults import Fault
 from chaos.targets import Target
 from support import citus, own
@@ -45,6 +47,14 @@ class Citus(Target):
             "SET citus.enable_ddl_propagation = off",
             f"ALTER DATABASE {self._url.database} SET search_path = public, {citus.SCHEMA}",
         )
+
+    def prepare_application(self, engine: sa.Engine) -> None:
+        """End its abandoned transactions, or a move would wait for ever. Rowlock has to end its own."""
+
+        @sa.event.listens_for(engine, "connect")
+        def limit_idle_time(connection: Any, _record: object) -> None:
+            connection.execute(f"SET idle_in_transaction_session_timeout = '{ABANDONED_FOR:.0f}s'")
+            connection.commit()
 
     def faults(self) -> dict[str, Fault]:
         return {

@@ -112,6 +112,7 @@ class Run:
         self._fleet = Fleet([self._start_host(number, scratch) for number in range(1, WORKERS + 1)], scratch)
         cleanup.enter_context(aims.cut_statements(self._config.url, is_second_insert))
         self._client = Client(replace(self._config, url=self._network.add_client("producers")), cleanup)
+        target.prepare_application(self._client.engine)
         self._operator = Client(self._config, cleanup)
         self._producers: list[Producer] = []
         self._of_features: list[Producer] = []

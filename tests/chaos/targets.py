@@ -62,6 +62,9 @@ class Target:
     def after_migration(self) -> None:
         """Finish the setup, now that all tables exist."""
 
+    def prepare_application(self, engine: sa.Engine) -> None:
+        """Set up the engine of the application's own transactions, as the guide for this target advises."""
+
     def faults(self) -> dict[str, Fault]:
         """Return this target's faults by name. They run one at a time, and return when the database works again."""
         return {}
