@@ -263,11 +263,12 @@ class Journal:
     def reopen(self, names: list[str], *, is_decision: bool) -> Operation[None]:
         """Let a replay retry the steps whose failures end the job, although a sibling's step has saved them as caught.
 
-        If the job has been replayed since they failed, it goes on now. A timeout or a crash can end it before this.
+        A timeout or a crash can end the job without this call. Its replay then comes here, and retries them at once.
         """
         steps = [step for name in names if (step := self._retryable(name))]
-        was_replayed = 0 < len(steps) == len(names) and all(step.is_replayed_failure for step in steps)
-        at_once = was_replayed and not is_decision and not any(each.error for each in self.failures)
+        all_replayed = bool(names) and sum(step.is_replayed_failure for step in steps) == len(names)
+        has_new_failure = any(each.error for each in self.failures)  # nobody has asked to retry that one
+        at_once = all_replayed and not is_decision and not has_new_failure
         for step in steps:
             yield own(partial(sql.reopen, db=self.db, record=self.record, failed=step, at_once=at_once))
         if at_once:

@@ -136,7 +136,8 @@ def pass_point(conn: Connection, db: SqlContext, record: Claimed, steps: Sequenc
 def reopen(conn: Connection, db: SqlContext, record: Claimed, failed: Checkpoint, *, at_once: bool) -> None:
     """Let a replay, or with `at_once` the next attempt, try a failed step again. Raises `LeaseLost`."""
     change, own = schema.step.update(), _s.job_id == record.id
-    step, later = own & (_s.name == failed.name) & (_s.kind == failed.kind.value), own & (_s.number > failed.number)
+    step = own & (_s.name == failed.name) & (_s.kind == failed.kind.value)
+    later = own & (_s.number > failed.number)
     with db.transaction(conn):
         hold(conn, db, record)
         conn.execute(schema.step.delete().where(step) if at_once else change.where(step).values(status="again"))
