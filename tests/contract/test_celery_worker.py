@@ -22,12 +22,13 @@ from rowlock import current_context
 from rowlock.celery import attach
 from rowlock.errors import ArgumentError, DatabaseUnavailable, DeclarationError
 from rowlock.store import schema
+from rowlock.store.jobs.insert import Insertion
 from rowlock.store.jobs.renew import reclaim, valid_leases
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
 from support.jobtable import with_end
 from support.races import Blocker
-from support.waiting import BOUND, wait_until
+from support.waiting import BOUND, Signal, wait_until
 
 # ruff: noqa: F811
 on_sqlite = pytest.mark.databases("sqlite", reason="Y3: the adapter has no SQL of its own")
@@ -136,6 +137,33 @@ def test_a_follow_up_waits_for_the_database(shop: Shop, monkeypatch, kind):
     with shop.worker():
         shop.idle()
     assert (ran, shop.jobs(state="dead")) == (["first", "follow-up"], [])
+
+
+@pytest.mark.databases("postgresql", reason="Y13: one server shows that a task's write is repeated")
+def test_a_tasks_own_message_waits_for_a_lock(shop: Shop, database, monkeypatch):
+    # contract: Y13, C8
+    ran, tries, write, is_locked = [], [], Insertion.write_alone, Signal("the table is locked")
+    second = shop.task()(idle)
+
+    @shop.task()
+    def first():
+        ran.append("begun")
+        is_locked.wait()
+        try:
+            second.delay()
+        finally:
+            ran.append("ended")
+
+    first.delay()
+    monkeypatch.setattr(Insertion, "write_alone", lambda *args: (tries.append(args), write(*args)))
+    with shop.worker():
+        wait_until(lambda: ran)
+        with Blocker(database) as blocker:
+            blocker.execute("LOCK TABLE rowlock_job IN SHARE MODE")
+            is_locked.set()
+            wait_until(lambda: len(tries) > 1 or "ended" in ran)
+        shop.idle()
+    assert [job.state for job in shop.jobs()] == ["succeeded"] * 2
 
 
 @on_two

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from rowlock import AdvisoryLock, App, QueueTable, RowLock
 from rowlock.errors import DatabaseUnavailable, EnqueueBusy
 from rowlock.store.connections import engines, operation, pool
+from rowlock.store.jobs.insert import Insertion
 from rowlock.worker.monitoring import outage
 from support.databases import Database
 from support.proxy import Proxy
@@ -166,6 +167,33 @@ def test_a_write_waits_for_a_lock(migrated_database: Database, how: str) -> None
             job.enqueue()
             wait_until(lambda: ends or (is_patient and len(tries) > 1))
         assert wait_until(lambda: ends) == ["written" if is_patient else "busy"]
+    app.close()
+
+
+@pytest.mark.rest
+def test_an_enqueue_that_has_waited_for_a_key_finds_its_duplicate(
+    migrated_database: Database, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: C8, E4
+    app = App(migrated_database.url, max_attempts=1, timeout=120, settings={"job": {"enqueue_wait_ms": 500}})
+    inserts, ends, insert = list[object](), list[object](), Insertion._insert_keyed
+
+    @app.job(queue="other")
+    def child() -> None: ...
+
+    @app.job
+    def parent() -> None:
+        try:
+            ends.append(child.using(key="k").enqueue().id)
+        except EnqueueBusy as error:
+            ends.append(error)
+
+    with app.worker_thread():
+        with engine.begin() as conn:
+            first = child.using(conn, key="k").enqueue()
+            monkeypatch.setattr(Insertion, "_insert_keyed", lambda *args: (inserts.append(args), insert(*args)))
+            parent.enqueue()
+            wait_until(lambda: ends or len(inserts) > 1)
+        assert wait_until(lambda: ends) == [first.id]
     app.close()
 
 

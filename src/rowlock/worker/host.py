@@ -10,6 +10,7 @@ from sqlalchemy.exc import OperationalError
 
 from rowlock.errors import StepError
 from rowlock.model.context import Context, ContextBackend
+from rowlock.store.connections.patience import hosted_lease_s
 from rowlock.store.connections.registry import current_schema
 from rowlock.store.driver_errors import unavailable
 from rowlock.store.jobs.renew import renew_one
@@ -77,11 +78,12 @@ class HostedAttempt(ContextBackend[Any]):
     def running(self) -> Generator[None]:
         """Run the block in the job's schema, and let `current_context()` return the job's context there."""
         log_fields.install()
-        token = current.set(self)
+        token, lease_token = current.set(self), hosted_lease_s.set(self.record.lease_ms / 1000)
         try:
             with current_schema(self._fields["schema"]):
                 yield
         finally:
+            hosted_lease_s.reset(lease_token)
             current.reset(token)
 
     def fail_from_task(self, error: BaseException) -> None:

@@ -24,7 +24,7 @@ from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.driver.interrupts import cancellable, guarding
 from rowlock.store.connections.installation import is_same_installation, require
-from rowlock.store.connections.patience import may_keep_waiting
+from rowlock.store.connections.patience import may_keep_waiting, may_wait_for_lock
 from rowlock.store.driver_errors import inactive_transaction_error, not_migrated, where
 from rowlock.store.qualify import qualifying
 
@@ -175,7 +175,7 @@ def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, j
     own = step.on is On.OWN or (step.on is On.CALLER and not joined)
     errors = db.dialect.errors
     if own and isinstance(error, DBAPIError) and errors.is_lock_timeout(error) and db.dialect.has_server:
-        return may_keep_waiting(since)  # on SQLite, the lock is often the handler's own
+        return may_wait_for_lock(since)  # on SQLite, the lock is often the handler's own
     if not own or tries > OWN_RETRIES:
         return False
     if isinstance(error, DatabaseUnavailable):

@@ -18,6 +18,8 @@ class _Attempt(Protocol):
 
 
 calling_attempt: ContextVar[_Attempt | None] = ContextVar("rowlock_calling_attempt", default=None)
+hosted_lease_s: ContextVar[float] = ContextVar("rowlock_hosted_lease_s", default=0.0)
+"""The lease of the job that a host, such as Celery, runs here. The host stops it, and has its own rule for outages."""
 
 
 def may_keep_waiting(since: float) -> bool:
@@ -27,3 +29,8 @@ def may_keep_waiting(since: float) -> bool:
         return False
     may_run = attempt.ended is None and attempt.stop.reason is None
     return may_run and monotonic() - since < attempt.record.lease_ms / 1000
+
+
+def may_wait_for_lock(since: float) -> bool:
+    """Return whether a write that began at this monotonic time may try again after a lock timeout."""
+    return may_keep_waiting(since) or monotonic() - since < hosted_lease_s.get()

@@ -124,7 +124,8 @@ class Insertion:
     # --- entry points -------------------------------------------------------------------------------------
 
     def write_alone(self, conn: Connection) -> None:
-        """Write on Rowlock's own connection. Can be called again after a conflict."""
+        """Write on Rowlock's own connection. Can be called again after a conflict or a lock timeout."""
+        self._deadline = time.monotonic() + self._db.wait_ms / 1000
         needs_timeout = self.has_keys and self._db.dialect.enqueue.lock_timeout_needs_transaction
         # One statement is atomic without BEGIN.
         if len(self._rows) == 1 and not (self.windowed or needs_timeout or self._debounced):
@@ -236,11 +237,12 @@ class Insertion:
 
     def _write(self, conn: Connection, *, looked: bool = False) -> None:
         """Find or insert the jobs that have a deduplication key, then insert the other jobs."""
+        if self._keyed and not looked:
+            self._find_duplicates(conn)
         while self._keyed:
-            if not looked:
-                self._find_duplicates(conn)
-            looked = False
             self._insert_keyed(conn, conn)
+            if self._keyed:  # even after the deadline, which one slow statement can use up
+                self._find_duplicates(conn)
             self._raise_after_deadline()
         self._insert(conn, self._plain)
         self._keyed = {row.key: row for row in self._plain if row.key and row.nonce not in self._ids}
