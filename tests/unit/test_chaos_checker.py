@@ -492,6 +492,10 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "saga_endings: compensated after the point": lambda e: e.note("trip", 11, "passing", "passed"),
     "saga_reasons: a decision waits": lambda e: e.halt("trip", "", "rejected"),
     "saga_reasons: unchanged code stops": lambda e: e.event("saga_attempt", "renamed").update(code="1"),
+    "saga_reasons: a process that wasn't killed stops": lambda e: (
+        e.rows["trip"].update(job="steps.saga.process"),
+        e.halt("trip", "", has_begun=True),
+    ),
     "saga_reasons: a compensation is cancelled": lambda e: e.halt("trip", "", has_begun=True),
     "compensation_order: oldest first": lambda e: e.note("trip", 103.5, "undoing a"),
     "compensation_order: side by side": lambda e: e.event("saga_undone", "trip c").update(at=105),

@@ -1,4 +1,4 @@
-"""Sagas. Their own ledger says what was done and undone. The tables add only final states and lost leases."""
+"""Sagas. Their own ledger says what was done and undone. The tables add only final states, lost leases and kills."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ class Saga:
         self.script = [action.split() for action in job.arguments["script"]]
         self.span: Span = h.span(job)
         self.undoing_since = self.first("undoing")
+        self.interrupted_at = min([self.first("interrupted"), *_kills(h, job)])
 
     def first(self, kind: str, name: str | None = None) -> float:
         """Return the time of the first such event, or infinity."""
@@ -37,6 +38,16 @@ class Saga:
 
     def is_within(self, other: Saga) -> bool:
         return self is other or self.item.startswith(f"{other.item}/")
+
+
+def _kills(h: History, job: Row) -> Iterator[float]:
+    """Yield when a timeout or a shutdown killed this job's handler process, which can't write that into the ledger."""
+    for row in h.step_attempts[job.id] if job.job.startswith("steps.saga.process") else ():
+        end = h.local(row.ended_at)
+        # After a cancel or a lost settlement, the outcome doesn't say so.
+        had_to_end = job.arguments.get("plan") == "timeout" or h.causes.was_shut_down(pid_of(row.worker), end)
+        if row.outcome in {"timed_out", "interrupted"} or (row.outcome in {"cancelled", "lost"} and had_to_end):
+            yield end - h.clock_error
 
 
 def _ledger(h: History) -> dict[str, list[Row]]:
@@ -109,7 +120,7 @@ def saga_reasons(h: History) -> Cases:
 
 def _may_halt(saga: Saga, halt: Row, family: list[Saga]) -> bool:
     if halt.has_begun:
-        was_interrupted = any(each.is_within(saga) and each.first("interrupted") < halt.at for each in family)
+        was_interrupted = any(each.is_within(saga) and each.interrupted_at < halt.at for each in family)
         return was_interrupted or any(action == "dying" for action, *_ in saga.script)
     if halt.error == "StepError":
         return len({each.code for each in saga.events["attempt"]}) > 1 and ["signal"] in saga.script
