@@ -18,6 +18,8 @@ from rowlock.errors import ArgumentError, DeclarationError, NotFound, StartRefus
 from rowlock.store import schema
 from rowlock.store.admin.explain import Reason
 from rowlock.testing import TestApp
+from rowlock.worker.claim.slots import Slots
+from rowlock.worker.maintenance.announcer import Announcer
 from support.databases import Database
 from support.live import Live
 from support.waiting import wait_until_async
@@ -190,6 +192,29 @@ async def test_a_worker_sleeps_while_the_rate_limit_is_reached(
     starts = sorted(row.claimed_at for row in rows if row.claimed_at)
     gaps = [(later - earlier).total_seconds() for earlier, later in pairwise(starts)]
     assert [gap for gap in gaps if not 1 <= gap < 2] == []  # it polls every 30 s, and knew when to look
+
+
+@pytest.mark.rest
+async def test_a_job_starts_as_soon_as_the_worker_has_stored_its_new_limit(
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: F3
+    live = Live(app_factory, database, poll_ms=30_000)
+    live.app.limit("mail", concurrency=1)
+    is_idle, announce = asyncio.Event(), Announcer.work
+
+    async def announce_late(self: Announcer) -> float:
+        await is_idle.wait()
+        return await announce(self)
+
+    @live.jobs.job(**POLICY, limit="mail")
+    async def send() -> None: ...
+
+    monkeypatch.setattr(Announcer, "work", announce_late)
+    monkeypatch.setattr(Slots, "found_nothing_due", lambda *_: is_idle.set())
+    job = send.enqueue()
+    async with live.worker():
+        assert (await live.ended(job)).state == "succeeded"
 
 
 def test_a_changed_period_starts_a_new_window(case: TestApp, app: App, jobs: JobGroup) -> None:

@@ -172,7 +172,13 @@ class DatabaseWorker:
         self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
         rescuer = Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake)
         announcer = Announcer(
-            registry, health("announcer"), resources, unknown_ms=settings.unknown_ms, poll_s=poll_s, on_learned=learned
+            registry,
+            health("announcer"),
+            resources,
+            unknown_ms=settings.unknown_ms,
+            poll_s=poll_s,
+            on_learned=learned,
+            on_limits=self._freed,
         )
         self._pollers += [rescuer, announcer]
         context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)

@@ -42,7 +42,7 @@ class Announcer(Service):
     """A service that announces this worker's job versions at startup and every minute.
 
     It announces at least three times per `unknown_ms`, so that other workers don't block its jobs. `on_learned` is
-    called when the registry gains a compatible version.
+    called when the registry gains a compatible version, and `on_limits` when it has first stored the limits.
     """
 
     def __init__(
@@ -54,10 +54,12 @@ class Announcer(Service):
         unknown_ms: int,
         poll_s: float,
         on_learned: Callable[[], None] = lambda: None,
+        on_limits: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(registry.db, health)
         self._registry = registry
         self._on_learned = on_learned
+        self._on_limits = on_limits
         self._resources = resources
         self._unknown_ms = unknown_ms
         self._pause_s = max(poll_s, min(ANNOUNCE_S, unknown_ms / 3_000))
@@ -77,7 +79,9 @@ class Announcer(Service):
             await self.query(db.arun(announce, registry.versions))
             if registry.limits:  # store the limits every time, because an older deployment may have overwritten them
                 others = await self.query(db.arun(declare, registry.limits))
-                if others and self._listed:
+                if not self._listed:
+                    self._on_limits()  # the first claims have parked the jobs of a limit that wasn't stored yet
+                elif others:
                     log.warning(
                         "database %r: another running program declares different values for %s, and the two "
                         "overwrite each other once a minute. Declare the same values in both.",
