@@ -379,7 +379,10 @@ def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..
     reasons = ["dead", "not_due", "held", "held", "locked", "limited"]
     with app.worker_thread():
         try:
-            wait_until(lambda: [app.jobs.explain(id).reason for id in ids] == reasons)
+            wait_until(
+                lambda: [app.jobs.explain(id).reason for id in ids] == reasons,
+                what=lambda: str([app.jobs.explain(id) for id in ids]),
+            )
             wait_until(lambda: app.jobs.get(ids[2]).progress)
             paths = ["/", "/failures", *(f"/jobs/{id}" for id in ids)]
             assert [path for path in paths if marker not in ada.text(path)] == []

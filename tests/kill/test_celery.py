@@ -665,12 +665,12 @@ def test_events_arrive_or_the_worker_warns(shop, broker, attached):
 
 on_servers = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Y16: SQLite has no network")
 OUTAGE = """
+celery.conf.task_ignore_result = True  # so only the job knows of a success
 app.limit("encoders", concurrency=5)
 for name, options in {"brief": {}, "locked": {"lock": "one"}, "limited": {"limit": "encoders"}}.items():
     @celery.task(name=name, shared=False, lazy=False, bind=True, rowlock=options)
     def held(self):
         hold(self.name)
-celery.conf.task_ignore_result = True  # so only the job knows of a success
 """
 
 
