@@ -379,6 +379,8 @@ def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..
     reasons = ["dead", "not_due", "held", "held", "locked", "limited"]
     with app.worker_thread():
         try:
+            # `explain` can lock a due job for a moment, and a claim would then take the next one.
+            wait_until(lambda: all(app.jobs.get(id).state == "running" for id in ids[2:4]))
             wait_until(
                 lambda: [app.jobs.explain(id).reason for id in ids] == reasons,
                 what=lambda: str([app.jobs.explain(id) for id in ids]),
