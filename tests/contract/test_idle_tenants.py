@@ -13,6 +13,7 @@ import sqlalchemy as sa
 
 from rowlock import App, BatchEnded, Context, Every, Signal
 from rowlock.store import schema
+from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.workers import write_alive
 from rowlock.worker import this_process
 from rowlock.worker.process.serve import workers
@@ -185,6 +186,29 @@ def test_limits_and_retention_reach_an_idle_schema(make: Make, monkeypatch: pyte
     with app.worker_thread():
         wait_until(lambda: not program.execute(name, sa.select(schema.job.c.id)))
         assert [each.name for each in wait_until(lambda: app.limits.list(database=name))] == ["mail"]
+
+
+# contract: V4
+@POSTGRESQL
+def test_storing_a_limit_causes_no_claim_in_an_idle_schema(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    program, claim, claimed = make(2), JobLeases.claim, set[str | None]()
+    [idle, busy], app = program.names, program.app
+    app.limit("mail", concurrency=1)
+
+    def note_claim(self: JobLeases, conn: sa.Connection, db: Any, *rest: Any) -> Any:
+        claimed.add(db.tenant)
+        return claim(self, conn, db, *rest)
+
+    @app.job(name="mail", limit="mail")
+    def mail() -> None:
+        program.ran.append((busy, "mail"))
+
+    monkeypatch.setattr(JobLeases, "claim", note_claim)
+    with app.worker_thread():
+        wait_until(lambda: app.limits.list(database=idle))
+        mail.using(schema=busy).enqueue()
+        wait_until(lambda: program.ran)
+    assert claimed - {None} == {busy}
 
 
 # contract: V4

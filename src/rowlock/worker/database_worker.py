@@ -178,7 +178,7 @@ class DatabaseWorker:
             unknown_ms=settings.unknown_ms,
             poll_s=poll_s,
             on_learned=learned,
-            on_limits=self._freed,
+            on_limits=self._on_limits_stored,
         )
         self._pollers += [rescuer, announcer]
         context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)
@@ -354,6 +354,10 @@ class DatabaseWorker:
     def _on_written(self) -> None:
         for producer in self.producers:
             producer.on_capacity()
+
+    def _on_limits_stored(self) -> None:
+        if not self._rests:  # claims in all idle tenant schemas would delay real work, and their poll comes soon
+            self._freed()
 
     def _freed(self) -> None:
         """Tell every queue that a lock or a limit was freed."""
