@@ -40,6 +40,7 @@ def chaos(output: Path, *arguments: str, tree: Path = ROOT) -> Iterator[subproce
 
 # contract: L1
 @pytest.mark.slow
+@pytest.mark.alone  # its many processes starve other tests
 @pytest.mark.databases("postgresql", reason="L1: the checker is the same for all, and this fault needs a network")
 def test_the_checker_detects_a_build_without_fencing(own_server: OwnServer, dialect: str, tmp_path: Path) -> None:
     [mutant] = [each for each in MUTANTS if each.name == "renew, settle: id only" and dialect in each.databases]
