@@ -517,10 +517,12 @@ async def test_every_loop_survives_a_stall(  # contract: K2
                 if kind == "result":
                     await wait_until_async(lambda: rounds()["settler"][1])
             await wait_until_async(lambda: live.app.health()["status"] == "ok", 3 * BOUND, lambda: str(rounds()))
-            for job in [*jobs, work.enqueue()]:
+            for job in jobs:
                 assert (await live.ended(job, 4 * BOUND)).state == "succeeded"
             for queue in queues:
                 await queue.until_empty()
+            # Only now, because the large values hold SQLite's write lock for longer than this enqueue waits.
+            assert (await live.ended(work.enqueue(), 4 * BOUND)).state == "succeeded"
 
 
 @SERVERS
