@@ -89,6 +89,8 @@ def test_every_job_finishes_however_a_worker_is_killed(kill_kit, engine: sa.Engi
     # Where a settlement was sent and not heard of: committed already, or gone with its transaction.
     def settling(_connection, _cursor, statement, *_) -> None:
         if re.search(r"SET [`\\"]?state[`\\"]? = 'succeeded'", statement) and not effects("dies settling"):
+            if any((one.job, one.pid) == ("settled", os.getpid()) for one in effects("start")):
+                return  # that job's settlement has to reach its event
             note("dies settling")
             die()
 
