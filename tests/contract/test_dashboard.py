@@ -220,6 +220,7 @@ def test_hostile_strings_are_escaped(ada: Visitor, shop: App, table: JobTable) -
         conn.execute(schema.attempt.insert().values(**row, error_location=HOSTILE, error_text=f"{HOSTILE}\n{HOSTILE}"))
         conn.execute(schema.batch.insert().values(job=HOSTILE, request="{}", created_at=now))
         conn.execute(schema.limit.insert().values(name=HOSTILE, concurrency=1))
+        conn.execute(schema.job.update().values(claimed_at=now))  # only a job that has run has steps
         wait = {"job_id": dead, "name": HOSTILE, "number": 1, "kind": "sleep", "status": "waiting", "value": "null"}
         conn.execute(schema.step.insert().values(**wait, started_at=now, saved_at=now))
     table.db.run(write_alive, HOSTILE, HOSTILE[:60], {HOSTILE: 1})
