@@ -326,7 +326,7 @@ def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U12, 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)  # minutes of CPU time on a controlled clock
+@pytest.mark.timeout(300)  # the default, but a file with this mark starts first
 @pytest.mark.parametrize("first", EVENTS)
 @pytest.mark.parametrize("saga", SAGAS)
 def test_no_pair_of_events_loses_money(shop: Shop, saga: str, first: str) -> None:  # contract: U12, U20, U21, U25
