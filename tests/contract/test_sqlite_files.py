@@ -1,18 +1,23 @@
-"""SQLite files that can not be used: refused, or waited for, with the file and what to do in the message (E8, Z1)."""
+"""SQLite files that can't be used are refused, with the file and what to do. Locked ones are shared (E8, Z1, C7)."""
 
 from __future__ import annotations
 
+import asyncio
+import random
 import sqlite3
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
 
 from rowlock import App, JobGroup
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database as Store
+from support.waiting import Signal
 
 SQLITE = pytest.mark.databases("sqlite", reason="a file and its modes are SQLite's")
 
@@ -119,3 +124,29 @@ def test_a_new_file_that_somebody_writes_to_is_waited_for(tmp_path: Path) -> Non
         soon.join()
         writer.close()
         store.close()
+
+
+@pytest.mark.rest
+async def test_constant_writes_on_a_slow_disk_leave_room_for_the_application(tmp_path: Path) -> None:  # contract: C7
+    path, is_writing = tmp_path / "jobs.db", Signal()
+
+    def write_slowly(conn: sa.Connection, db: Store) -> None:
+        with db.transaction(conn):
+            is_writing.set()
+            threading.Event().wait(random.uniform(0.01, 0.03))
+
+    async def write_constantly() -> None:
+        while not application.done():
+            await store.arun(write_slowly)
+
+    def save_orders() -> None:
+        with closing(sqlite3.connect(path, isolation_level=None)) as own:  # with the default timeout of 5 s
+            for order in range(15):
+                is_writing.clear()
+                is_writing.wait()
+                own.execute(f"CREATE TABLE order_{order} (id INTEGER)")
+
+    with closing(Store("default", f"sqlite:///{path}", wait_ms=20_000)) as store:
+        application = asyncio.create_task(asyncio.to_thread(save_orders))
+        await asyncio.gather(*(write_constantly() for _ in range(3)))
+        await application

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
+from time import monotonic, sleep
 from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.engine import Connection
@@ -23,6 +24,13 @@ from rowlock.store.sql_context import SqlContext
 
 T = TypeVar("T")
 MAX_TOGETHER = 64
+MAX_LOCKED_SHARE = 0.75
+"""The share of the time for which the thread may hold the write lock, or wait for it.
+
+SQLite has no queue for that lock. Other writers poll it, up to 100 ms apart, so without gaps they would time out.
+"""
+MIN_PAUSE_S, MAX_PAUSE_S = 0.01, 0.11
+"""Shorter pauses are saved up. In the longest one, every waiting writer polls."""
 
 
 class Kind(Enum):
@@ -56,6 +64,7 @@ class WriterThread:
         self._queue: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._stopped = False
+        self._pause_until = 0.0
         self._thread = threading.Thread(target=self._serve, name=f"rowlock-sqlite-{db.name}", daemon=True)
         self._thread.start()
 
@@ -91,6 +100,7 @@ class WriterThread:
             tasks, going = self._next()
             if not tasks:
                 continue
+            began = monotonic()
             try:
                 if conn is None or conn.closed or conn.invalidated:
                     conn = self._connect()
@@ -103,8 +113,18 @@ class WriterThread:
                 if conn is not None:
                     _discard(conn)
                 conn = None
+            if self._db.dialect.one_writer and tasks[0].kind is not Kind.READ:
+                self._yield_to_writers(began)
         if conn is not None:
             conn.close()
+
+    def _yield_to_writers(self, began: float) -> None:
+        """Pause if the latest writes have left the lock free for too little of the time."""
+        now = monotonic()
+        due = max(self._pause_until, began) + (now - began) / MAX_LOCKED_SHARE
+        self._pause_until = min(due, now + MAX_PAUSE_S)
+        if self._pause_until - now >= MIN_PAUSE_S:
+            sleep(self._pause_until - now)
 
     def _next(self) -> tuple[list[_Task], bool]:
         """Return the next batch of tasks, and whether to keep running. A batch that starts with a read has one task."""
