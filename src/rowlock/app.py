@@ -638,6 +638,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Return the context in which another library's worker runs. An integration overrides this."""
         return nullcontext()
 
+    def _step_guard(self) -> AbstractContextManager[None]:
+        """Return a context that refuses writes beside a step's transaction. An integration overrides this."""
+        return nullcontext()
+
+    def _names_of(self, name: str) -> Sequence[str]:
+        """Return the name and the aliases of the job that has this name or alias."""
+        return job._names if (job := self.declared_jobs.get(name)) else (name,)
+
     def load(self) -> None:
         """Complete the declarations: call the hooks of `on_load`, and read annotations that had to wait for imports.
 

@@ -225,6 +225,24 @@ def test_aliases_share_the_window(engine: sa.Engine, case: Case) -> None:
     assert charge.using(key="other").enqueue().created
 
 
+@pytest.mark.parametrize("name", ["new.name", "older"])
+def test_a_key_selects_its_job_under_every_alias(case: Case, name: str) -> None:  # contract: J4
+    renamed, jobs = JobGroup(), case.kit.app.jobs
+    old, other = (renamed.declare(each, max_attempts=2, timeout=30) for each in ("stand-in", "other"))
+    new = renamed.declare("new.name", aliases=("older", "öld"), max_attempts=2, timeout=30)
+    case.kit.app.include(renamed)
+    id_, other_id = (each.using(key="k").enqueue().id for each in (old, other))
+    rename = schema.job.update().where(schema.job.c.id == id_).values(job="öld")
+    case.kit.app.databases["default"].run(lambda conn, _db: conn.execute(rename).close())
+
+    assert [each.id for each in jobs.list(job=name, key="k").items] == [id_]
+    assert not jobs.list(job=name).items
+    jobs.update(job=name, key="k", priority=7)
+    assert jobs.cancel(job=name, key="k").ids == (id_,)
+    assert new.using(key="k").enqueue().created
+    assert (jobs.get(id_).priority, jobs.get(other_id).state) == (7, "pending")
+
+
 def test_without_a_key_nothing_is_a_duplicate(case: Case) -> None:
     # contract: E5
     case.add(key=None)

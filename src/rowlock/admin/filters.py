@@ -13,6 +13,7 @@ from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import MAX_ID, QUEUE_BYTES, check_int, check_span, check_text, parsed_id, shown
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.text_search import TextSearch
+from rowlock.worker.application import AppView
 
 LIMIT_MAX = 1_000
 BY_BYTES = 255
@@ -59,8 +60,8 @@ class UpdateOptions(ActionOptions, total=False):
     """The priority, 0..32,767. Smaller runs first."""
 
 
-def checked_filter(**filter: Unpack[JobFilter]) -> Filter:
-    """Check the filters. Raises ArgumentError."""
+def checked_filter(app: AppView, **filter: Unpack[JobFilter]) -> Filter:
+    """Check the filters. A job's aliases share its keys, so with a key, `job` matches them. Raises ArgumentError."""
     payloads = filter.pop("search_payloads", True)
     values = checked_values(filter)
     state, search = values.pop("state", None), values.pop("search", None)
@@ -70,6 +71,7 @@ def checked_filter(**filter: Unpack[JobFilter]) -> Filter:
         phase=phase,
         search=search and TextSearch(tuple(dict.fromkeys(search.split())), payloads),
         values=values,
+        job_names=app._names_of(values["job"]) if {"job", "key"} <= values.keys() else (),
     )
 
 

@@ -57,8 +57,8 @@ _REQUEUES = {Action.REPLAY: Replay, Action.RERUN: Rerun}
 """The changes that requeue jobs. They need to know which jobs the application declares."""
 
 
-def _page_query(filter: JobFilter, limit: int, after: int | None, timeout: Duration | None) -> Callable[..., Page]:
-    wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
+def _page_query(wanted: Filter, limit: int, after: int | None, timeout: Duration | None) -> Callable[..., Page]:
+    limit, after = checked_limit(limit), checked_after(after)
     if timeout is None:
         return partial(in_snapshot(records.list_), filter=wanted, limit=limit, after=after)
     return partial(scan, filter=wanted, limit=limit, after=after, timeout_s=checked_timeout(timeout).total_seconds())
@@ -154,7 +154,7 @@ class StoredJobs:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        return self._database(database).run(_page_query(filter, limit, after, timeout))
+        return self._database(database).run(_page_query(checked_filter(self._app, **filter), limit, after, timeout))
 
     async def alist(
         self,
@@ -166,7 +166,9 @@ class StoredJobs:
         **filter: Unpack[JobFilter],
     ) -> Page:
         """`list` for async code, with the same arguments, result and errors."""
-        return await self._database(database).aread(_page_query(filter, limit, after, timeout))
+        return await self._database(database).aread(
+            _page_query(checked_filter(self._app, **filter), limit, after, timeout)
+        )
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
         """Return the number of jobs by queue and state. Pending ones are due, retrying, waiting or scheduled.
@@ -464,7 +466,9 @@ class StoredJobs:
         db, by = self._database(database), checked_by(by)
 
         def operation() -> Operation[BulkResult]:
-            found = (yield from find_one(db, checked_filter(job=job, key=key))) if id is None else checked_id(id)
+            found = (
+                (yield from find_one(db, checked_filter(self._app, job=job, key=key))) if id is None else checked_id(id)
+            )
             return (yield from bulk.one(Update(db, **new), found, by=by, **new))
 
         return Write(self._app._binding, db, operation(), detached)
@@ -501,7 +505,7 @@ class StoredJobs:
         **filter: Unpack[JobFilter],
     ) -> Write[Any]:
         """Check the options that all changes share."""
-        db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
+        db, wanted = self._database(database), replace(checked_filter(self._app, **filter), ids=checked_ids(ids))
         by, limit = checked_by(by), checked_max(limit)
         if progress is not None and not callable(progress):
             raise ArgumentError(

@@ -122,6 +122,11 @@ class DjangoApp(App):
         job = self.declared_jobs.get(name)
         return job and self._task_jobs.get(job.name)
 
+    @override
+    def _names_of(self, name: str) -> Sequence[str]:
+        self.find_task(name)  # a task is declared on first use
+        return super()._names_of(name)
+
     def task_result(self, id: int) -> Any:
         """Return a stored job as a `TaskResult`. Raises `NotFound`."""
         db = self.databases["default"]

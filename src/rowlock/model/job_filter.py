@@ -27,6 +27,7 @@ class JobFilter(TypedDict, total=False):
     """A state, or one kind of pending jobs: "due", "retrying", "waiting" or "scheduled". The earlier tries of Celery's
     tasks are stored as succeeded, but only "retried" matches them."""
     job: str | None
+    """The name under which the job is stored. With `key`, it matches the job's name and all its aliases."""
     queue: str | None
     priority: int | None
     key: str | int | UUID | None

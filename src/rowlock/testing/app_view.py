@@ -40,6 +40,7 @@ class CaseAppView:
     _lifecycles: Lifecycles
     _schedules: DeclaredSchedules
     _open_state: Callable[[], AbstractAsyncContextManager[Any]]
+    _names_of: Callable[[str], Sequence[str]]
 
     _imports: Sequence[str] = ()
     _runs_hosted_jobs: bool = True
@@ -85,4 +86,5 @@ def app_view_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseAppView
         _schedules=app._schedules,
         _open_state=app._open_state,
         _features=app._features,
+        _names_of=app._names_of,
     )

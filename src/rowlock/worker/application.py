@@ -81,6 +81,10 @@ class AppView(Protocol):
         """Whether a worker also runs the jobs that another library hosts. Only the test kit does."""
         ...
 
+    def _names_of(self, name: str, /) -> Sequence[str]:
+        """Return the name and the aliases of the job that has this name or alias."""
+        ...
+
     def load(self) -> None:
         """Declare the jobs that the application's `on_load` hooks add."""
         ...

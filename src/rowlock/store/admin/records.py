@@ -110,6 +110,8 @@ class Filter:
     search: TextSearch | None = None
     values: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The other filters, by their names in `FILTERS`."""
+    job_names: Sequence[str] = ()
+    """The names that the filter `job` matches, if it covers aliases."""
 
     def job_set(self, db: SqlContext) -> JobSet | None:
         """Return the part of this filter that reads a feature's table, if it has one."""
@@ -245,6 +247,8 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
 
 def _conditions_of(conn: Connection, db: SqlContext, filter: Filter, name: str) -> list[ColumnElement[bool]]:
     value, definition = filter.values[name], FILTERS[name]
+    if name == "job" and filter.job_names:
+        return [column("job").in_([db.dialect.as_text(each) for each in filter.job_names])]
     if definition.column is not None:
         if definition.matches_null and value == "None":
             return [column(definition.column).is_(None)]

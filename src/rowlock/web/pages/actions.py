@@ -92,7 +92,7 @@ def _changeable(
     page: PageContext, database: str, action: str, ids: list[int] | None, filter: JobFilter, limit: int
 ) -> BulkResult:
     """Return the oldest `limit` jobs that an action would change in one database, and how many it would skip."""
-    wanted = checked_filter(**filter)
+    wanted = checked_filter(page.views.app, **filter)
     # For these two actions, the state alone doesn't say whether a job can be changed.
     is_selective = action == "replay_runnable" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
     if not ids and wanted.state is not None and action in offered(wanted.state) and not is_selective:

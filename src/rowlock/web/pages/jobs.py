@@ -75,7 +75,7 @@ def jobs(page: PageContext) -> Response:
     """List jobs. The filters are in the URL, so that a link shows the same to others."""
     filter, scope = job_filter(page), page.scope
     cursor = Cursor(scope, page.param("after"))
-    wanted = checked_filter(**filter)
+    wanted = checked_filter(page.views.app, **filter)
     live = not (wanted.search or page.param("deep"))
     timeout_s = FILTER_S if live else SEARCH_S
     share = time_shares(scope, timeout_s)

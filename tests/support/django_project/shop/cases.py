@@ -42,6 +42,13 @@ def unlisted():
 
 
 class Tasks(TestCase):  # contract: G1
+    def test_a_key_matches_the_aliases_of_a_task_that_is_not_used_yet(self):  # contract: J4
+        id = int(tasks.echo.using(key="k").enqueue().id)
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE rowlock_job SET job = 'old'")
+        with with_options(TASKS={"shop.tasks.echo": {"aliases": ["old"]}}):
+            assert app.jobs.cancel(job="shop.tasks.echo", key="k").ids == (id,)
+
     def test_result(self):
         result = tasks.echo.using(priority=5, queue_name="mail").enqueue({1: ("é😀", 2.5)}, other=b"x")
         assert (result.status, result.args, result.kwargs) == ("READY", [{"1": ["é😀", 2.5]}], {"other": "x"})
