@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from io import BytesIO
 from string import punctuation
@@ -12,12 +12,13 @@ from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
 from flask import Flask, current_app, has_app_context
-from sqlalchemy import Connection
+from sqlalchemy import Connection, event
+from sqlalchemy.orm import ORMExecuteState, Session
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 from werkzeug.wrappers import Request
 
 from rowlock.app import App
-from rowlock.errors import DeclarationError
+from rowlock.errors import DeclarationError, StepError
 from rowlock.model.context import Context
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
@@ -37,7 +38,8 @@ class Rowlock(App):
     """An `App` for Flask. Create it once at the top of a module, and call `init_app` in your factory.
 
     Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own. In a sync
-    job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success.
+    job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success. It
+    can't write in a workflow's `ctx.transaction`, so use `ctx.session()` there.
 
     Args:
         app: The Flask application, if you have no factory.
@@ -139,6 +141,10 @@ class Rowlock(App):
                 with _session_in(db, transaction.sync):
                     yield
 
+    def _step_guard(self) -> AbstractContextManager[None]:
+        db = current_app.extensions.get("sqlalchemy") if has_app_context() else None
+        return nullcontext() if db is None else _read_only(db.session())
+
 
 def as_wsgi(dashboard: Callable[..., Any]) -> Callable[..., Iterable[bytes]]:
     """Return the dashboard as a WSGI application, to mount it beside a Flask application. It needs `a2wsgi`.
@@ -205,6 +211,39 @@ def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
             session.commit()
         raise
     session.commit()
+
+
+@contextmanager
+def _read_only(session: Session) -> Generator[None]:
+    """Refuse writes through `db.session` during a step's transaction, because they would be lost or repeated.
+
+    The session can't join as in a transactional job. It may have a transaction and loaded objects from before the step.
+    """
+    error = StepError(
+        "Flask's db.session isn't part of ctx.transaction, so it can't write there. Load and change your objects "
+        "through ctx.session(). To commit db.session yourself, use ctx.step."
+    )
+    earlier, has_tried = session.new | session.dirty | session.deleted, False
+
+    def refuse(*_: object) -> None:
+        nonlocal has_tried
+        has_tried = True  # the step's function may catch the error
+        raise error
+
+    def refuse_unless_select(statement: ORMExecuteState) -> None:
+        if not statement.is_select:
+            refuse()
+
+    event.listen(session, "before_flush", refuse)
+    event.listen(session, "do_orm_execute", refuse_unless_select)
+    try:
+        with session.no_autoflush:
+            yield
+    finally:
+        event.remove(session, "before_flush", refuse)
+        event.remove(session, "do_orm_execute", refuse_unless_select)
+    if has_tried or (session.new | session.dirty | session.deleted) - earlier:
+        raise error
 
 
 class _DatabasesPerApp(Databases):

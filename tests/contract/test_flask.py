@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -139,6 +140,63 @@ def test_the_session_of_a_transactional_job_commits_with_it(
         wait_until(lambda: site.jobs.jobs.get(id).state == "succeeded")
     with app.app_context():
         assert sorted(db.session.scalars(sa.select(Note.id))) == [2, 12]
+
+
+def add_and_hide_errors() -> None:
+    with suppress(Exception):
+        db.session.add(Note(id=1))
+        db.session.commit()
+    db.session.rollback()
+
+
+WRITES = {
+    "add": lambda: db.session.add(Note(id=1)),
+    "caught": add_and_hide_errors,
+    "edit": lambda: setattr(db.session.get_one(Note, 0), "id", 1),
+    "delete": lambda: db.session.delete(db.session.get_one(Note, 0)),
+    "query": lambda: Note.query.delete(),  # noqa: PLW0108 - `query` needs an application context
+    "text": lambda: db.session.execute(sa.text("DELETE FROM note")).rowcount,
+}
+
+
+@pytest.mark.databases("sqlite", reason="U4: the session refuses before it sends anything")
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("how", WRITES)
+def test_a_steps_transaction_refuses_writes_of_the_session(  # contract: U4
+    site: Site, database: Database, how: str, is_async: bool
+) -> None:
+    def order(ctx: Context) -> None:
+        ctx.transaction("write", WRITES[how])
+
+    async def aorder(ctx: Context) -> None:
+        await ctx.atransaction("write", asyncio.to_thread, WRITES[how])
+
+    job = site.jobs.job(aorder if is_async else order)
+    found, notes = run_beside_a_note(site, database, job)
+    assert (found.state, found.error_class, found.attempt, notes) == ("dead", "rowlock.errors.StepError", 1, [0])
+
+
+def test_the_session_reads_in_a_steps_transaction_and_writes_after_it(site: Site, database: Database) -> None:
+    # contract: U4
+    @site.jobs.job
+    def order(ctx: Context) -> None:
+        db.session.add(Note(id=2))
+        ctx.transaction("write", lambda: ctx.session().add(Note(id=Note.query.count())))
+        ctx.step("commit", db.session.commit)
+
+    found, notes = run_beside_a_note(site, database, order)
+    assert (found.state, notes) == ("succeeded", [0, 1, 2])
+
+
+def run_beside_a_note(site: Site, database: Database, job: Any) -> tuple[Any, list[int]]:
+    """Add a note with the id 0, and run the job. Return its record, and the ids of all notes."""
+    with site.create_app(database.sync_url).app_context():
+        db.session.add(Note(id=0))
+        db.session.commit()
+        id = job.enqueue().id
+        with site.jobs.worker_thread():
+            wait_until(lambda: site.jobs.jobs.get(id).finished_at)
+        return site.jobs.jobs.get(id), sorted(db.session.scalars(sa.select(Note.id)))
 
 
 def test_an_outcome_after_a_failed_flush_counts(site: Site, database: Database) -> None:

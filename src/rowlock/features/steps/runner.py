@@ -199,7 +199,7 @@ class StepRunner:
                     with ExitStack() as stack:
                         begin = partial(self._running.handlers.open, None, self._running.record.timeout_ms / 1000)
                         transaction = self._sql.retrying(lambda: stack.enter_context(begin()))
-                        with self._calling(step, transaction):
+                        with self._calling(step, transaction), self._app._step_guard():
                             value = _unless_outcome(function(*args, **kwargs))
                             transaction.finish()
                         step = self._with_result(step, codec, value)
@@ -228,7 +228,7 @@ class StepRunner:
                         transaction = await self._sql.aretrying(lambda: stack.enter_async_context(begin()))
                         conn = transaction.aconnection
                         assert conn is not None
-                        with self._calling(step, transaction):
+                        with self._calling(step, transaction), self._app._step_guard():
                             value = _unless_outcome(await _awaited(function(*args, **kwargs)))
                             await cancellable(conn.run_sync(lambda _: transaction.finish()))
                         step = done = self._with_result(step, codec, value)
