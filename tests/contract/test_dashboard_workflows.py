@@ -6,6 +6,7 @@ import asyncio
 import html
 import re
 from collections.abc import Callable
+from typing import Any
 from urllib.parse import parse_qsl
 
 import pytest
@@ -133,6 +134,82 @@ def test_the_attempts_agree_with_their_list_after_a_replay(app_factory: Callable
         assert "Attempts 1 of 1 Time" in ada.text(f"/jobs/{id}")
         t.jobs.replay(id)
         assert "Attempts 0 of 1, plus 1 not counted" in ada.text(f"/jobs/{id}")
+
+
+def form_of(visitor: Visitor, id: int) -> dict[str, str]:
+    """Return the hidden fields of the form that answers a job's wait."""
+    [form, *_] = (each for each in visitor.get(f"/jobs/{id}").text.split("<form") if 'name="wait"' in each)
+    return dict(re.findall(r'type="hidden" name="(awaited|wait)" value="([^"]*)"', form.partition("</form")[0]))
+
+
+@pytest.mark.parametrize(("signal", "value"), [(Signal[bool]("pay"), "true"), (go, "1")], ids=["button", "field"])
+@pytest.mark.parametrize("continues", [False, True])
+def test_a_stale_page_does_not_answer_the_next_wait(  # contract: U18
+    app_factory: Callable[..., App], jobs: JobGroup, signal: Signal[Any], value: str, continues: bool
+) -> None:
+    paid: list[int] = []
+
+    @jobs.job(name="bills", max_attempts=1, timeout=30)
+    def bills(ctx: Context) -> None:
+        for number in range(9):
+            ctx.wait_signal(f"approve:{number}", signal, timeout="1d")
+            ctx.step(f"pay:{number}", paid.append, number)
+            if continues:
+                ctx.continue_as_new()
+
+    with TestApp(app := app_factory(jobs)) as t:
+        id, ada = bills.enqueue().id, Visitor(app.dashboard(authorize=by_name))
+
+        def send(form: dict[str, str]) -> int:
+            return ada.post(f"/jobs/{id}", signal=signal.name, value=value, **form).status_code
+
+        t.drain()
+        first = form_of(ada, id)
+        assert (send(first), send(first)) == (303, 409)
+        t.drain()
+        assert send(first) == 409
+
+        second = form_of(ada, id)
+        assert send(second) == 303
+        app.steps.signal(id, signal.name, value, dedupe=second["wait"])  # a request that passed the check meanwhile
+        t.drain()
+        third = form_of(ada, id)
+        t.advance("2d")
+        assert (send(third), len(paid)) == (409, 2)
+
+
+@pytest.mark.databases("sqlite", reason="U18: only the template differs")
+def test_a_name_with_two_types_gets_no_button(app_factory: Callable[..., App], jobs: JobGroup) -> None:
+    answers = Signal[bool]("twin"), Signal[None]("twin")
+
+    @jobs.job(name="asks", max_attempts=1, timeout=30)
+    def asks(ctx: Context) -> None:
+        ctx.wait_signal("answer", answers[0], timeout="1d")
+
+    with TestApp(app := app_factory(jobs)) as t:
+        id = asks.enqueue().id
+        t.drain()
+        page = Visitor(app.dashboard(authorize=by_name)).text(f"/jobs/{id}")
+        assert ("Send twin" in page, "Type: bool or null" in page) == (False, True)
+
+
+def test_a_dead_saga_counts_as_an_unfinished_child(app_factory: Callable[..., App], jobs: JobGroup) -> None:
+    # contract: U18
+    @jobs.job(name="part", max_attempts=1, timeout=30)
+    def part(ctx: Context, is_saga: bool) -> None:
+        if is_saga:
+            ctx.add_compensation("undo", part.prepare(False))
+        raise KeyError
+
+    @jobs.job(name="parent", max_attempts=1, timeout=30)
+    def parent(ctx: Context) -> None:
+        ctx.children("parts", [part.prepare(True), part.prepare(False)])
+
+    with TestApp(app := app_factory(jobs), allow_failures=True) as t:
+        id = parent.enqueue().id
+        t.drain()
+        assert t.jobs.explain(id).facts["unfinished"] == 1
+        assert "Run now" not in Visitor(app.dashboard(authorize=by_name)).text(f"/jobs/{id}")
 
 
 def test_parallel_steps_count_at_the_unfinished_one(app_factory: Callable[..., App], jobs: JobGroup) -> None:

@@ -94,6 +94,9 @@ _CHILDREN = text("""
 SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
   FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
+_HALTED = text(f"""
+SELECT count(*) FROM rowlock_batch_job m JOIN rowlock_job c ON c.id = m.job_id
+ WHERE m.batch = :batch AND {holds_up_parent("c")}""")
 
 
 def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSteps:
@@ -207,9 +210,11 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
         states = Counter(
             {row.job_state: row.jobs for row in fetch(conn, _CHILDREN, {"id": id}) if row.batch == step.batch}
         )
-        left = sum(states[state] for state in (State.PENDING, State.RUNNING, State.BLOCKED))
-        blocked = f" ({states[State.BLOCKED]:,} blocked)" if states[State.BLOCKED] else ""
-        clause = f"it waits in step {step.name!r} for {left:,} of {states.total():,} children{blocked}"
+        halted = states[State.DEAD] and conn.execute(_HALTED, {"batch": step.batch}).scalar_one()
+        left = halted + sum(states[state] for state in (State.PENDING, State.RUNNING, State.BLOCKED))
+        stuck = {State.BLOCKED: states[State.BLOCKED], State.DEAD: halted}
+        notes = "".join(f" ({count:,} {state})" for state, count in stuck.items() if count)
+        clause = f"it waits in step {step.name!r} for {left:,} of {states.total():,} children{notes}"
         return f"{clause} in batch {step.batch}", facts | {"batch": step.batch, "unfinished": left}
     until = f"until {in_utc(step.until)}, in {about(step.until - now)}"
     if step.kind == StepKind.SLEEP:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, cast
+from hashlib import sha256
+from typing import Any, NamedTuple, cast
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
@@ -14,7 +15,7 @@ from rowlock.errors import ArgumentError
 from rowlock.features.batches import sql as batch_store
 from rowlock.features.debounce.successors import arguments_after
 from rowlock.features.steps.codecs import signal_type
-from rowlock.features.steps.inspection import of_job
+from rowlock.features.steps.inspection import JobSteps, of_job
 from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
@@ -49,6 +50,14 @@ class TimelineEntry:
     failed: FailedAttempt | None = None
 
 
+class OpenWait(NamedTuple):
+    """A job's wait for a signal that nobody has sent yet."""
+
+    signal: str
+    token: str
+    """Tells this wait from the job's other waits for the same signal."""
+
+
 SHOWN_STEPS = 200
 """The number of a job's latest steps that its page lists."""
 _BUTTONS = {"null": {"null": ""}, "bool": {"true": ": yes", "false": ": no"}}
@@ -71,6 +80,24 @@ def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Timelin
         at = record.finished_at or record.claimed_at
         steps.insert(0, TimelineEntry(record.attempt, record.state, at, took, record.claimed_by))
     return steps
+
+
+def _open_wait(record: JobRecord, saved: JobSteps, now: datetime) -> OpenWait | None:
+    sent, run = {each.name for each in saved.signals}, run_number(headers_of(record.headers))
+    for step in reversed(saved.steps):
+        is_open = step.status == "waiting" and step.until is not None and step.until > now
+        if is_open and step.signal and step.signal not in sent:
+            token = sha256(f"{run} {step.started_at} {step.name}".encode()).hexdigest()
+            return OpenWait(step.signal, token)
+    return None
+
+
+def _signal_types() -> dict[str, str]:
+    """Return the type of each declared signal. A name with several gets no buttons, because one could be wrong."""
+    types: dict[str, set[str]] = {}
+    for each in declared_signals:
+        types.setdefault(each.name, set()).add(signal_type(each))
+    return {name: " or ".join(sorted(types[name])) for name in sorted(types)}
 
 
 def job(page: PageContext, refusal: str | None = None) -> Response:
@@ -109,8 +136,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         actions = [each for each in actions if each != "run_now"]  # the job would only wait again
     can_resume = record.state is not State.SUCCEEDED and record.compensation in REPLAY.compensation
     can_signal = page.access.act and can_resume and (saved.steps or saved.unfinished)
-    types = sorted((each.name, signal_type(each)) for each in declared_signals) if can_signal or refusal else []
-    sent = {each.name for each in saved.signals}
+    types = _signal_types() if can_signal or refusal else {}
     return page.render(
         "job.html",
         400 if refusal else 200,
@@ -123,9 +149,9 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
         timeline=sorted(saved.steps, key=lambda step: step.started_at)[-SHOWN_STEPS:],
-        signals={name: type for name, type in types if type not in _BUTTONS},
-        signal_buttons={name: _BUTTONS[type] for name, type in types if type in _BUTTONS},
-        awaited=[step.signal for step in reversed(saved.steps) if step.status == "waiting" and step.signal not in sent],
+        signals={name: type for name, type in types.items() if type not in _BUTTONS},
+        signal_buttons={name: _BUTTONS[type] for name, type in types.items() if type in _BUTTONS},
+        wait=_open_wait(found, saved, now),
         run_number=run_number(headers_of(found.headers)),
         stored=stored,
         limit=from_ms(record.timeout_ms),
@@ -146,8 +172,15 @@ def change_signals(page: PageContext) -> Response:
     if (unread := whole_number(page.param("discard"))) is not None:
         steps.discard_signal(id, unread, by=page.by, detached=True, database=page.database)
         return page.redirect(f"/jobs/{id}", "The signal was discarded.")
+    # A form answers only the wait that its page has shown. As `dedupe`, the token also covers simultaneous answers.
+    token = page.param("wait") if name == page.raw_param("awaited") else None
+    if token is not None:
+        record, saved = page.views.jobs.get(id, database=page.database), steps.get(id, database=page.database)
+        if _open_wait(record, saved, page.db.run(database_now)) != OpenWait(name, token):
+            raise HTTPException(409, "Nothing was sent, because that step has got its answer or timed out meanwhile.")
     try:
-        steps.signal(id, name, page.param("value") or "null", by=page.by, detached=True, database=page.database)
+        value = page.param("value") or "null"
+        steps.signal(id, name, value, dedupe=token, by=page.by, detached=True, database=page.database)
     except ArgumentError as error:
         return job(page, f"Nothing was sent, because {with_stop(error)}")
     return page.redirect(f"/jobs/{id}", f"The signal {name!r} was sent.")
