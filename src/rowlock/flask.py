@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from flask import Flask, current_app, has_app_context
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import ORMExecuteState, Session
+from sqlalchemy.orm import ORMExecuteState
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 from werkzeug.wrappers import Request
 
@@ -214,18 +214,18 @@ def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
 
 
 @contextmanager
-def _read_only(session: Session) -> Generator[None]:
+def _read_only(session: Any) -> Generator[None]:
     """Refuse writes through `db.session` during a step's transaction, because they would be lost or repeated.
 
     The session can't join as in a transactional job. It may have a transaction and loaded objects from before the step.
     """
     error = StepError(
-        "Flask's db.session isn't part of ctx.transaction, so it can't write there. Load and change your objects "
-        "through ctx.session(). To commit db.session yourself, use ctx.step."
+        "Flask's db.session isn't part of ctx.transaction, so it can only run ORM queries there. Use ctx.session() "
+        "for changes, enqueues and other SQL. To commit db.session yourself, use ctx.step."
     )
     earlier, has_tried = session.new | session.dirty | session.deleted, False
 
-    def refuse(*_: object) -> None:
+    def refuse(*_args: object, **_kwargs: object) -> None:
         nonlocal has_tried
         has_tried = True  # the step's function may catch the error
         raise error
@@ -236,10 +236,12 @@ def _read_only(session: Session) -> Generator[None]:
 
     event.listen(session, "before_flush", refuse)
     event.listen(session, "do_orm_execute", refuse_unless_select)
+    session.connection = refuse  # `using(db.session)` writes through it
     try:
         with session.no_autoflush:
             yield
     finally:
+        del session.connection
         event.remove(session, "before_flush", refuse)
         event.remove(session, "do_orm_execute", refuse_unless_select)
     if has_tried or (session.new | session.dirty | session.deleted) - earlier:

@@ -155,6 +155,7 @@ WRITES = {
     "edit": lambda: setattr(db.session.get_one(Note, 0), "id", 1),
     "delete": lambda: db.session.delete(db.session.get_one(Note, 0)),
     "query": lambda: Note.query.delete(),  # noqa: PLW0108 - `query` needs an application context
+    "enqueue": lambda: current_app.extensions["rowlock"].declared_jobs["order"].using(db.session).enqueue().id,
     "text": lambda: db.session.execute(sa.text("DELETE FROM note")).rowcount,
 }
 
@@ -171,7 +172,7 @@ def test_a_steps_transaction_refuses_writes_of_the_session(  # contract: U4
     async def aorder(ctx: Context) -> None:
         await ctx.atransaction("write", asyncio.to_thread, WRITES[how])
 
-    job = site.jobs.job(aorder if is_async else order)
+    job = site.jobs.job(name="order")(aorder if is_async else order)
     found, notes = run_beside_a_note(site, database, job)
     assert (found.state, found.error_class, found.attempt, notes) == ("dead", "rowlock.errors.StepError", 1, [0])
 
