@@ -21,6 +21,7 @@ from rowlock.model.settlement import ErrorCategory, Hold, State
 from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import schema
+from rowlock.store.admin.by_state import IS_WAIT
 from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, no_record
 from rowlock.store.dialects.base import fetch
@@ -256,11 +257,11 @@ SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.i
     # A parent can be stuck only if its batch has ended, or waits for another parent.
     suspects = f"""
 SELECT p.id, p.job, b.id AS batch, b.ended_at, b.waits_for
-  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) w
-  JOIN rowlock_job p ON p.id = w.job_id LEFT JOIN rowlock_batch b ON b.id = w.batch
+  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) s
+  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch
  WHERE p.hold = '{Hold.CHILDREN}'
    AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
-       SELECT 1 FROM rowlock_step c WHERE c.job_id = b.waits_for AND c.status = 'waiting' AND c.kind = 'children'))
+       SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for AND {IS_WAIT} AND w.kind = 'children'))
  ORDER BY p.id"""
     if not fetch(conn, text(f"SELECT s.job_id FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1")):
         return

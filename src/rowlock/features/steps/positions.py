@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
-from rowlock.store.admin.by_state import LATEST_STEP, WAS_TRIED
+from rowlock.store.admin.by_state import IS_WAIT, LATEST_STEP, WAS_TRIED
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
@@ -66,5 +66,5 @@ SELECT id, job, created_at, coalesce(compensation, 'None') AS saga,
             WHEN run_at <= {db.dialect.scan_now(db)} THEN 'due' WHEN {WAS_TRIED} THEN 'retrying'
             WHEN w.job_id IS NULL THEN 'scheduled' ELSE 'waiting' END AS phase
   FROM (SELECT * FROM {table_of(db, state)} AND claimed_at IS NOT NULL) j
-  LEFT JOIN rowlock_step w ON w.job_id = id AND w.status = 'waiting'
+  LEFT JOIN rowlock_step w ON w.job_id = id AND {IS_WAIT}
  WHERE coalesce(w.job_id, (SELECT s.job_id FROM rowlock_step s WHERE s.job_id = id LIMIT 1)) IS NOT NULL"""

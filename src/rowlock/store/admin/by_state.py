@@ -19,7 +19,12 @@ WAS_TRIED = "(attempt > 0 OR COALESCE(error_category, '') = 'retried')"
 """The condition that a pending job that isn't due is retrying, and not scheduled."""
 HAS_WAIT = "id IN (SELECT job_id FROM rowlock_step WHERE status = 'waiting')"
 """The condition that a pending job that is neither due nor retrying is waiting, and not scheduled."""
-WAITS = "SELECT 1 FROM rowlock_step w WHERE w.job_id = id AND w.status = 'waiting'"
+IS_WAIT = "nullif(w.status, 'waiting') IS NULL"
+"""The condition that a known job waits in its step `w`.
+
+It rules out the index of all waits. With old statistics, a planner would read that whole index for each job.
+"""
+WAITS = f"SELECT 1 FROM rowlock_step w WHERE w.job_id = id AND {IS_WAIT}"
 _IS_WORK = "(l.kind IN ('start', 'step', 'transaction', 'sleep', 'signal', 'children') OR l.batch IS NOT NULL)"
 _IS_UNFINISHED = """(l.status = 'again' OR (l.kind = 'start' AND NOT EXISTS (
 SELECT 1 FROM rowlock_step d WHERE d.job_id = l.job_id AND d.name = l.name AND d.kind IN ('step', 'transaction'))))"""

@@ -19,7 +19,17 @@ from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
 from rowlock.model.steps import Compensation, waits_for
 from rowlock.model.validation import MAX_ID
 from rowlock.store import schema
-from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, LATEST_STEP, WAITS, WAS_TRIED, among, newest, oldest
+from rowlock.store.admin.by_state import (
+    HAS_WAIT,
+    IS_RETRIED,
+    IS_WAIT,
+    LATEST_STEP,
+    WAITS,
+    WAS_TRIED,
+    among,
+    newest,
+    oldest,
+)
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.claim_queries import BY_VERSION
@@ -34,7 +44,7 @@ _SHOWN = [column for column in schema.job.c if column.name not in _HIDDEN]
 
 
 _PREFIX_LENGTH = 2_000
-_NO_WAIT = "(SELECT count(*) FROM rowlock_step w WHERE w.job_id = id AND w.status = 'waiting') = 0"
+_NO_WAIT = f"(SELECT count(*) FROM rowlock_step w WHERE w.job_id = id AND {IS_WAIT}) = 0"
 """The opposite of `HAS_WAIT`. PostgreSQL can scan all waits for each job in a NOT IN."""
 
 

@@ -1,0 +1,66 @@
+"""After a burst of workflows, no query reads all waits for each job, although the statistics are old (D7, S5)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock.features.steps.inspection import stuck_waits
+from rowlock.features.steps.positions import count_positions
+from rowlock.features.steps.waking import wake
+from rowlock.model.settlement import Phase, State
+from rowlock.store import schema
+from rowlock.store.admin.records import Filter, list_
+from support.databases import Database
+from support.jobtable import NOON, JobTable
+from support.plans import measure
+
+JOBS = 2_000
+KEEP_STATISTICS = {
+    "postgresql": "ALTER TABLE rowlock_step SET (autovacuum_enabled = false)",
+    **dict.fromkeys(("mariadb", "mysql"), "ALTER TABLE rowlock_step STATS_AUTO_RECALC = 0"),
+}
+QUERIES: dict[str, Callable[[sa.Connection, Any], object]] = {
+    "positions": count_positions,
+    "step": lambda conn, db: list_(conn, db, Filter(State.PENDING, values={"step": "rare"}), limit=50, after=None),
+    "scheduled": lambda conn, db: list_(conn, db, Filter(State.PENDING, Phase.SCHEDULED), limit=50, after=None),
+    "stuck": lambda conn, db: list(stuck_waits(conn, db)),
+    "wake": wake,
+}
+
+
+@pytest.fixture
+def table(database: Database) -> Iterator[JobTable]:
+    with JobTable(database, wait_ms=60_000) as made:
+        yield made
+
+
+def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dialect: str) -> None:  # contract: D7, S5
+    ids, job = table.add(JOBS), schema.job.c
+    step = {"number": 0, "value": "null", "started_at": NOON, "saved_at": NOON, "batch": None}
+    done = [step | {"job_id": id, "name": "first", "kind": "step", "status": "done"} for id in ids]
+    waits = [
+        step
+        | {"job_id": id, "name": "wait", "status": "waiting", "kind": "children" if id % 2 else "sleep", "batch": id}
+        for id in ids
+    ]
+    batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "waits_for": 2} for id in ids]
+    signals = [{"job_id": id, "name": "go", "status": "new", "value": "1", "sent_at": NOON} for id in ids[:200]]
+    with engine.begin() as conn:
+        if dialect in KEEP_STATISTICS:
+            conn.exec_driver_sql(KEEP_STATISTICS[dialect])
+        conn.execute(schema.job.update().values(claimed_at=NOON, run_at=NOON + timedelta(days=9_999)))
+        conn.execute(schema.job.update().where(job.id % 2 == 1).values(hold="children", wait_key="held", run_at=None))
+        for each, rows in ((schema.step, done + waits), (schema.batch, batches), (schema.signal, signals)):
+            conn.execute(each.insert(), rows)
+
+    def cost(conn: sa.Connection, db: Any, name: str) -> int:
+        read = measure(conn, lambda: QUERIES[name](conn, db))
+        return max(read.rows, read.pages)
+
+    costs = {name: table.db.run(cost, name) for name in QUERIES}
+    assert max(costs.values()) <= 25 * JOBS, costs
