@@ -18,7 +18,7 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=4g --privileged # a few kill tests and chaos faults create namespaces and mounts
-    timeout-minutes: 120
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
