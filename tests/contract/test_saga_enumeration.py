@@ -31,6 +31,8 @@ approval = Signal[None]("approval")
 SAGAS = ["readme", "awaiting", "nested", "parallel", "grouped"]
 AT_REST = ["cancel", "enqueue", "replay"]
 EVENTS = [*AT_REST, "crash", "bug", "unseen cancel", "shutdown", "timeout"]
+PARTS = {"crash": 3}
+"""The number of test cases that share the pairs after this event. After a crash, a saga passes the most places."""
 TRIES = 5
 Place = tuple[str, int]
 """A name, and how often the order has been there."""
@@ -327,11 +329,13 @@ def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U12, 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # the default, but a file with this mark starts first
-@pytest.mark.parametrize("first", EVENTS)
+@pytest.mark.parametrize(("first", "part"), [(event, part) for event in EVENTS for part in range(PARTS.get(event, 1))])
 @pytest.mark.parametrize("saga", SAGAS)
-def test_no_pair_of_events_loses_money(shop: Shop, saga: str, first: str) -> None:  # contract: U12, U20, U21, U25
+def test_no_pair_of_events_loses_money(shop: Shop, saga: str, first: str, part: int) -> None:
+    # contract: U12, U20, U21, U25
     world = World(shop, saga)
-    world.run(world.run([plan for plan in world.run([()]) if plan[0][1] == first]))
+    plans = sorted(plan for plan in world.run([()]) if plan[0][1] == first)
+    world.run(world.run(plans[part :: PARTS.get(first, 1)]))
     print(world.endings)
     # Concurrent steps and jobs can pass their places in another order, so that a planned one doesn't come.
     assert world.endings["missed"] < world.endings.total() / 20
