@@ -11,7 +11,8 @@ import shutil
 import tempfile
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from functools import cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NoReturn, ParamSpec, TypeVar
@@ -37,7 +38,7 @@ from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.store.driver_errors import translated
-from rowlock.store.migrations import migrate, verify
+from rowlock.store.migrations import migrate, new_id, verify
 from rowlock.store.qualify import qualifying
 from rowlock.store.types import Clock
 from rowlock.testing.transactions import CaseHandlers
@@ -68,8 +69,10 @@ class CaseDatabase(Database):
     def engine(self) -> Engine:
         """Return the sync engine, after making the database ready for use."""
         with self._making:
-            if self._temporary:
-                Path(str(self.url.database)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            path = Path(str(self.url.database))
+            if is_new_file := self._temporary and not path.exists():
+                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                path.write_bytes(_migrated_file())
             engine = super().engine()
             if engine is not self._ready:
                 if self._temporary:
@@ -79,6 +82,8 @@ class CaseDatabase(Database):
                         verify(conn, self)  # much faster than a migration that finds nothing to do
                     except NotMigrated:
                         migrate(conn, self)
+                    if is_new_file:
+                        new_id(conn, self)  # the id tells this database from the other copies
                 self._ready = engine
             return engine
 
@@ -292,6 +297,16 @@ def _by_name(names: tuple[str, ...], given: Connection | Engines | None) -> Mapp
             "engine={name: engine} with one of these names."
         )
     return named
+
+
+@cache
+def _migrated_file() -> bytes:
+    """Return a SQLite file with Rowlock's tables. Copying it is much faster than migrating each test's file."""
+    with tempfile.TemporaryDirectory(prefix="rowlock-case-") as folder:
+        path = Path(folder, "migrated.db")
+        with closing(Database("default", f"sqlite:///{path}", features=FEATURES)) as db:
+            db.run(migrate)
+        return path.read_bytes()
 
 
 def _commit_without_waiting(dbapi_connection: Any, _record: Any) -> None:

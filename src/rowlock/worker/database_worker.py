@@ -10,6 +10,7 @@ from rowlock.store.connections.database import Use
 from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.wait_lists import has_parked_jobs
+from rowlock.store.probes import seconds_until_work
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
@@ -259,6 +260,24 @@ class DatabaseWorker:
             for service in self._feature_services:
                 await service.leave()
             await self._history_writer.work()
+
+    async def catch_up(self, *, is_first_round: bool) -> None:
+        """Do the maintenance that is due, for the test kit's drain.
+
+        As in a running worker, each service does its first round, and later ones only if its probe finds work.
+        """
+        idle: Collection[Service] | None = None
+        for service in self.maintenance:
+            if idle is None:
+                idle = () if is_first_round else await self._idle_maintenance()
+            if service not in idle:
+                await service.catch_up()
+                idle = None  # it may have created work for the following services
+
+    async def _idle_maintenance(self) -> list[Service]:
+        probes = {each: probe for each in self.maintenance if (probe := each.resting_probe()) is not None}
+        waits = await self.db.aread(seconds_until_work, list(probes.values()))
+        return [service for service, wait_s in zip(probes, waits, strict=True) if wait_s > 0]
 
     @property
     def maintenance(self) -> list[Service]:

@@ -257,7 +257,7 @@ class Worker:
         try:
             for db_worker in self.database_workers:
                 db_worker.start_settling()
-            while claimed < limit and (more := await self._drain_round(limit - claimed)):
+            while claimed < limit and (more := await self._drain_round(limit - claimed, is_first=not claimed)):
                 claimed += more
         finally:
             await self._close(join_s=1.0)
@@ -420,14 +420,13 @@ class Worker:
         ):  # failing databases last
             await in_line(Line.UPKEEP, db_worker.leave())
 
-    async def _drain_round(self, limit: int) -> int:
+    async def _drain_round(self, limit: int, *, is_first: bool) -> int:
         """Run at most one record, or one batch, of each queue. Return how many records."""
         resources = self._resources
         assert resources is not None
         claimed = 0
         for db_worker in self.database_workers:
-            for service in db_worker.maintenance:
-                await service.catch_up()
+            await db_worker.catch_up(is_first_round=is_first)
             for producer in db_worker.producers:
                 slots = producer.slots
                 if claimed >= limit:
