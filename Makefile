@@ -19,13 +19,10 @@ endef
 define SUITES
 Each test case is in exactly one of these:
 SUITE=main              each feature on SQLite, and the core tests on the servers, too; the default
-SUITE=postgresql        the other cases on PostgreSQL
-SUITE=rest              the other cases on SQLite, and those without a database
-SUITE=dialects          what is different on MariaDB and MySQL: core tests, plans, races, logins and their own tests
-SUITE=kill              real workers that are killed
-SUITE=mariadb           the cases that repeat PostgreSQL's on MariaDB
-SUITE=mysql             the same on MySQL
-SUITE=slow              cases that take minutes or a gigabyte, on every database
+SUITE=rest              every other story once, and on each database that changes its SQL or its locking
+SUITE=kill              the same for real workers that are killed
+SUITE=slow              the same for cases that take minutes or a gigabyte
+SUITE=repeats           those stories again, on the other databases; ARGS="-m mysql" picks one
 These run the same cases in other ways:
 SUITE=all               everything in one run
 SUITE=citus             the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
@@ -37,7 +34,7 @@ SUITE=matrix            the oldest and newest Python, PostgreSQL, MySQL, Celery 
 SUITE=django            the newest Django, and Django's own task tests
 SUITE=clusters          fail-overs of Patroni, Galera and MySQL group replication; CLUSTERS=galera picks one
 
-WORKERS=4 sets how many processes share the tests, a file each. WORKERS=0 is for a debugger.
+WORKERS=4 sets how many processes share the tests. WORKERS=0 is for a debugger.
 endef
 
 VENV := .venv
@@ -46,7 +43,8 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/$(if $(filter true,$(CI)),.compiled,.installed)
 SUITE := main
 WORKERS ?= 3
-PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
+DIST := loadfile
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist $(DIST)
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -96,10 +94,12 @@ suite-%:
 	$(error There is no SUITE=$*. `make test SUITE=list` shows the suites)
 
 # tests/support/suites.py puts each case in one of these.
-suite-main suite-postgresql suite-rest suite-dialects suite-kill suite-mariadb suite-mysql suite-slow: suite-%: $(STAMP)
+suite-main suite-rest suite-kill suite-slow suite-repeats: suite-%: $(STAMP)
 	$(PYTEST) --suite=$* $(ARGS)
 
-suite-postgresql suite-rest suite-dialects suite-mariadb suite-mysql: WORKERS = 4
+suite-rest suite-slow suite-repeats: WORKERS = 4
+# Some of their files take half an hour, so the processes share them by case.
+suite-slow suite-repeats suite-all: DIST = loadgroup
 
 suite-all: $(STAMP)
 	$(PYTEST) $(ARGS)

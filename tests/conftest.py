@@ -24,7 +24,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import alone, busy, citus, own, ready, reuse, servers, suites
+from support import alone, busy, citus, compiled, own, ready, reuse, servers, suites
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
@@ -65,6 +65,7 @@ def pytest_configure(config: pytest.Config) -> None:
         folder = config.option.basetemp = tempfile.mkdtemp(prefix="rl-tests-", dir=own.scratch())
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
     config.pluginmanager.register(alone)
+    config.pluginmanager.register(compiled)
     config.option.loadscopereorder = False  # pytest-xdist would sort the files by their number of tests
     logging.getLogger("asyncio").addFilter(_is_not_a_cancelled_connect)
 
@@ -120,6 +121,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)  # instead of 700, with which collections take a twentieth of the time
         gc.enable()
 
 

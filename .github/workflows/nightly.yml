@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [rest, dialects, kill, chaos, mariadb, mysql, slow, citus-statements, django, clusters]
+        part: [kill, chaos, slow, repeats, citus-statements, django, clusters]
     steps:
       - uses: actions/checkout@v5
         with:

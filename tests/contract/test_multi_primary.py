@@ -20,7 +20,7 @@ from support.own import CannotStart
 from support.urls import plain
 from support.waiting import in_threads, wait_until
 
-pytestmark = [pytest.mark.rest, pytest.mark.mariadb, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.rest, pytest.mark.mariadb, pytest.mark.timeout(400), pytest.mark.xdist_group("galera")]
 Nodes = tuple[GaleraNode, GaleraNode]
 MAIL = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+import pytest
 import sqlalchemy as sa
 from sqlalchemy.engine.default import CACHE_MISS
 
 from rowlock import App, Context, Dead, RowlockError
 from rowlock.testing import TestApp
+
+pytestmark = pytest.mark.own_statement_cache
 
 
 def test_other_ids_add_nothing_to_the_cache(engine: sa.Engine, migrated_database: object) -> None:

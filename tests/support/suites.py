@@ -1,4 +1,8 @@
-"""The suites of `make test SUITE=…`. Each test case is in exactly one, and its name has no part in the choice."""
+"""The suites of `make test SUITE=…`. Each test case is in exactly one, and the choice is the same in every run.
+
+A *story* is a test with its parameters, apart from the database. A landing runs `main`, `rest` and `kill`. They have
+each story once, and again on each database that changes its SQL or its locking. `repeats` has the other cases.
+"""
 
 from __future__ import annotations
 
@@ -10,33 +14,30 @@ import pytest
 
 SERVERS = ("postgresql", "mariadb", "mysql")
 DIALECTS = ("sqlite", *SERVERS)
-SUITES = ("main", "postgresql", "rest", "dialects", "kill", "mariadb", "mysql", "slow")
+SUITES = ("main", "rest", "kill", "repeats", "slow")
 NOT_MAIN = ("kill", "races", "plans")  # folders
 
 
 def assign(items: Sequence[pytest.Function]) -> dict[pytest.Function, str]:
     """Return the suite of each case."""
-    databases = defaultdict(set)
-    for item in items:
-        databases[item.function].add(dialect_of(item))
-    suites, taken = {}, set()
+    repeats, suites, taken = _repeats(items), {}, set()
     for item in items:
         variant = _variant(item)
-        if item.get_closest_marker("slow"):
+        if item in repeats:
+            suites[item] = "repeats"
+        elif _is(item, "slow"):
             suites[item] = "slow"
-        elif _can_be_main(item) and variant not in taken:
+        elif _is(item, "main") or (_can_be_main(item) and variant not in taken):
             suites[item] = "main"
             taken.add(variant)
         else:
-            suites[item] = _other_suite(item, databases[item.function])
+            suites[item] = "kill" if _folder(item) == "kill" else "rest"
     return suites
 
 
 def has_cases_in(suite: str, folder: str) -> bool:
     """Return whether a folder of `tests` has to be collected for a suite."""
-    if suite == "main":
-        return folder not in NOT_MAIN
-    return suite in {"mariadb", "mysql", "slow"} or (suite == "kill") == (folder == "kill")
+    return suite in {"repeats", "slow"} or (suite == "kill") == (folder == "kill")
 
 
 def dialect_of(item: pytest.Function) -> str | None:
@@ -44,14 +45,46 @@ def dialect_of(item: pytest.Function) -> str | None:
     return dialect if dialect in DIALECTS else None
 
 
-def _parameters(item: pytest.Function) -> dict[str, object]:
-    return item.callspec.params if hasattr(item, "callspec") else {}
+def _repeats(items: Sequence[pytest.Function]) -> set[pytest.Function]:
+    """Return the cases that only tell a story again, on another database."""
+    stories = defaultdict(list)
+    for item in items:
+        if dialect_of(item):
+            stories[_story(item)].append(item)
+    repeats = set()
+    for cases in stories.values():
+        first = min(cases, key=_preference)
+        # A story that only MariaDB and MySQL have is about their dialect.
+        if dialect_of(first) not in {"mariadb", "mysql"} or len(cases) > 2:
+            repeats |= {case for case in cases if case is not first and not _depends_on_its_database(case)}
+    return repeats
+
+
+def _story(item: pytest.Function) -> object:
+    given = {name: value for name, value in _parameters(item).items() if name != "dialect"}
+    return item.function, *(value if isinstance(value, str | int | float) else id(value) for value in given.values())
+
+
+def _preference(item: pytest.Function) -> tuple[bool, bool, int]:
+    """Order a story's cases, so that the cheapest one that really runs is first."""
+    dialect = dialect_of(item)
+    is_skipped = dialect == "sqlite" and _parameters(item).get("form") == "row lock"
+    return is_skipped, _is(item, "slow"), DIALECTS.index(dialect)
+
+
+def _depends_on_its_database(item: pytest.Function) -> bool:
+    dialect, folder = dialect_of(item), _folder(item)
+    if dialect == "sqlite" and not _is(item, "slow"):
+        return True
+    if folder == "races":
+        return dialect != "mysql" or _is(item, "core")  # MySQL locks as MariaDB does
+    return folder == "plans" or _is(item, "core") or _is(item, "sql") or _is(item, "main")
 
 
 def _can_be_main(item: pytest.Function) -> bool:
-    if item.get_closest_marker("rest") or item.path.parent.name in NOT_MAIN or hypothesis.is_hypothesis_test(item.obj):
+    if _is(item, "rest") or _folder(item) in NOT_MAIN or hypothesis.is_hypothesis_test(item.obj):
         return False
-    return dialect_of(item) not in SERVERS or bool(item.get_closest_marker("core"))
+    return dialect_of(item) not in SERVERS or _is(item, "core")
 
 
 def _variant(item: pytest.Function) -> object:
@@ -59,28 +92,20 @@ def _variant(item: pytest.Function) -> object:
 
     For a contract test, that is one case for each database, each claim form, and sync and async handlers.
     """
-    if item.path.parent.name != "contract":
+    if _folder(item) != "contract":
         return item
     given = _parameters(item)
     style = [value for value in given.values() if isinstance(value, str) and value in {"sync", "async"}]
     return item.function, dialect_of(item), given.get("form"), given.get("is_async"), *style
 
 
-def _other_suite(item: pytest.Function, databases: set[str | None]) -> str:
-    dialect, folder = dialect_of(item), item.path.parent.name
-    if dialect in {"mariadb", "mysql"} and not _differs_from_postgresql(item, databases):
-        return dialect
-    if folder == "kill":
-        return "kill"
-    return {"postgresql": "postgresql", "mariadb": "dialects", "mysql": "dialects"}.get(dialect, "rest")
+def _parameters(item: pytest.Function) -> dict[str, object]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
-def _differs_from_postgresql(item: pytest.Function, databases: set[str | None]) -> bool:
-    """Return whether a case on MariaDB or MySQL is more than a repeat of the one on PostgreSQL."""
-    folder = item.path.parent.name
-    # Tests without these fixtures set up logins and TLS on a server of their own.
-    is_about_logins = not {"database", "own_database", "kill_kit"} & set(item.fixturenames)
-    # The two servers have different planners, but lock alike.
-    is_about_the_engine = folder == "plans" or (folder == "races" and dialect_of(item) == "mariadb")
-    is_core = bool(item.get_closest_marker("core"))
-    return is_core or "postgresql" not in databases or is_about_logins or is_about_the_engine
+def _folder(item: pytest.Function) -> str:
+    return item.path.parent.name
+
+
+def _is(item: pytest.Function, marker: str) -> bool:
+    return bool(item.get_closest_marker(marker))

@@ -10,7 +10,7 @@ import pytest
 
 from support.site import SITE, Reader, reader
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("site")]  # all build one folder
 
 
 @pytest.fixture(scope="module", autouse=True)
