@@ -91,6 +91,7 @@ nav:
           - Progress: guides/write-jobs/progress.md
           - Durable workflows: guides/write-jobs/steps.md
           - Sagas and compensations: guides/write-jobs/sagas.md
+          - Workflow recipes: guides/write-jobs/workflow-recipes.md
           - LLM agents: guides/write-jobs/agents.md
           - Batches and callbacks: guides/write-jobs/batches.md
           - Middleware and hooks: guides/write-jobs/middleware.md

@@ -31,9 +31,9 @@ def pay(cents: int, idempotency_key: str) -> str:
     return f"receipt {idempotency_key}"
 
 
-def pay_back(idempotency_key: str) -> None:
-    """Stands for the provider's refund, which does nothing unless a payment has this key."""
-    print(f"refunded {idempotency_key}")
+def void(idempotency_key: str) -> None:
+    """Stands for the provider, which voids the key: it refunds that payment, or refuses it if it arrives later."""
+    print(f"voided {idempotency_key}")
 
 
 def ship(labels: list[str]) -> str:
@@ -58,7 +58,7 @@ def label(order: int, parcel: int) -> str:
 @app.job(name="orders.refund", max_attempts=20)
 def refund(ctx: Context, payment: str) -> None:
     """Undo a payment, which may never have been made or booked."""
-    ctx.step("refund", pay_back, payment)
+    ctx.step("void", void, payment)
     ctx.transaction("book", book_back, ctx, payment)
 
 

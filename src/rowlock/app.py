@@ -77,7 +77,7 @@ from rowlock.store.connections.targets import Target, UrlObject
 from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.row_format import MAX_CHECKED
-from rowlock.worker.attempts.stray_tasks import current_context, open_here
+from rowlock.worker.attempts.stray_tasks import current_context, note_enqueue, open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
 from rowlock.worker.monitoring.error_log import log
@@ -581,6 +581,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     ) -> None:
         self._events.enqueued(self._parts.meter, job.name, db.name, requests, results)
         db.wakeups.enqueued(requests, results)
+        note_enqueue(job.name)
         if not all(each.created for each in results) and (ctx := current_context()) and ctx.database == db.name:
             _warn_if_own_duplicate(ctx, job, requests, results)
 

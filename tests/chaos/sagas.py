@@ -113,18 +113,10 @@ class _Attempt:
                     await asyncio.sleep(0.05)
                 await asyncio.sleep(LINGER)
         except asyncio.CancelledError:
-            self.note("interrupted", name=name)
             await asyncio.sleep(LINGER)
             raise
         finally:
             self._take_effect(action, name)
-
-    async def _linger(self, seconds: float) -> None:
-        try:
-            await asyncio.sleep(seconds)
-        except asyncio.CancelledError:
-            self.note("interrupted", name="linger")
-            raise
 
     def _holds(self, action: str) -> bool:
         if self.has("times out"):
@@ -188,7 +180,7 @@ class _Attempt:
         elif action == "linger":
             self.ask_for_cancel()
             is_async = "async" in self.ctx.job
-            yield "step", "linger", self._linger if is_async else time.sleep, 0.5  # one round of the operator
+            yield "step", "linger", asyncio.sleep if is_async else time.sleep, 0.5  # one round of the operator
         elif action == "dead":
             self.note("gave_up")
             raise Dead("a planned rejection")

@@ -524,6 +524,24 @@ def test_eager_mode_and_the_test_kit(shop: Shop):
 
 
 @on_sqlite
+def test_a_delay_between_steps_is_reported(shop: Shop, caplog: pytest.LogCaptureFixture):
+    # contract: U27
+    @shop.task()
+    def payout(): ...
+
+    def sale(ctx: Context) -> None:
+        payout.delay() if ctx.job == "outside" else ctx.transaction("payout", lambda: payout.delay().id)
+        ctx.sleep("delivery", "1d")
+
+    sales = [shop.app.job(name=name, max_attempts=1, timeout=30)(sale) for name in ("inside", "outside")]
+    with TestApp(shop.app) as t:
+        shop.app.enqueue_many(each.prepare() for each in sales)
+        t.drain()
+    [warning] = [each for each in caplog.messages if "ctx.transaction" in each]
+    assert "('outside') enqueued 'payout'" in warning
+
+
+@on_sqlite
 def test_countdowns_and_expiry_dont_depend_on_the_databases_clock(shop: Shop):
     # contract: Y2
     tries = []

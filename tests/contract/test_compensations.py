@@ -734,7 +734,7 @@ def test_only_force_drops_an_outstanding_compensation(sagas: Sagas) -> None:  # 
         with pytest.raises(InvalidState):
             refused()
     with pytest.raises(ArgumentError):
-        sagas.jobs.replay(id, force=True)
+        sagas.jobs.replay(id, runnable=True, force=True)
     assert [sagas.jobs.purge(state="dead").count, sagas.jobs.replay(job="order", restart=True).count] == [0, 0]
     sagas.t.advance(days=400)
     sagas.t.sweep()

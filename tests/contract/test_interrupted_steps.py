@@ -1,49 +1,32 @@
-"""No compensation overtakes a call that outlives its interrupted step, and no replay ships what a step has refunded."""
+"""A saga compensates after an interrupted step, and only a forced replay retries a failure that steps have followed."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from rowlock import Context, Dead
-from rowlock.errors import StepFailed
-from rowlock.model.stop import StopReason
-from rowlock.worker.attempts.stray_tasks import current
-from support.live import time_out
+from rowlock import Context, Dead, Signal
+from rowlock.errors import InvalidState, SignalTimeout, StepFailed
+from support.live import hang_until_timeout, time_out
 from support.shop import Shop, only_logic, open_shop
-from support.waiting import wait_until, wait_until_async, work_for
+from support.waiting import work_for
 
 shop = pytest.fixture(open_shop)
 
 
 class Bank:
-    """A provider whose first charge lands only when the test says so."""
+    """A refund, and a saga that adds it."""
 
     def __init__(self, shop: Shop) -> None:
-        self.shop, self.begun, self.lands = shop, threading.Event(), threading.Event()
+        self.shop = shop
 
         @shop.job()
         def refund() -> None:
             shop.note("refund")
 
         self.refund = refund
-
-    def _call(self) -> None:
-        self.begun.set()
-        self.lands.wait(60)
-        self.shop.note("charged")
-
-    async def charge(self, then: Any = list) -> None:
-        if not self.begun.is_set():
-            call = asyncio.get_running_loop().run_in_executor(None, self._call)
-            await wait_until_async(self.begun.is_set)
-            then()
-            await call
 
     def enqueue(self, body: Any, *, as_child: bool = False) -> int:
         child = self.shop.job(name="child")(body)
@@ -56,77 +39,28 @@ class Bank:
 
         return order.enqueue().id
 
-    def check_that_a_person_decides(self, id: int) -> None:
-        shop = self.shop
-        assert (shop.run(id), shop.calls) == ("dead", [])
-        assert ("outstanding_compensation", id) in {(each.kind, each.job_id) for each in shop.t.app.status().problems}
-        assert len(shop.t.jobs.explain(id).facts["interrupted"]) == 1
-        self.lands.set()
-        wait_until(lambda: shop.calls)
-        shop.t.jobs.replay(id)
-        shop.run(id)
-        assert (shop.t.jobs.get(id).compensation, shop.calls) == ("done", ["charged", "refund"])
-
 
 @pytest.fixture
-def bank(shop: Shop) -> Iterator[Bank]:
-    yield (bank := Bank(shop))
-    bank.lands.set()
-
-
-@pytest.mark.parametrize("where", ["saga", "child", "child without steps"])
-@pytest.mark.parametrize("why", ["timeout", "shutdown", "timeout before the cancel"])
-def test_the_worker_interrupts_a_charge(shop: Shop, bank: Bank, why: str, where: str) -> None:  # contract: U26
-    def interrupt() -> None:
-        if why != "timeout before the cancel":
-            shop.t.jobs.cancel(current.get().id)
-        current.get().interrupt(StopReason.SHUTDOWN) if why == "shutdown" else time_out()
-
-    async def pay(ctx: Context) -> None:
-        await (bank.charge(interrupt) if "without" in where else ctx.astep("charge", bank.charge, interrupt))
-
-    id = bank.enqueue(pay, as_child=where != "saga")
-    shop.t.drain()
-    if why == "timeout before the cancel":
-        shop.t.jobs.cancel(id)
-        shop.t.drain()
-    bank.check_that_a_person_decides(id)
+def bank(shop: Shop) -> Bank:
+    return Bank(shop)
 
 
 @only_logic
 @pytest.mark.parametrize("as_child", [False, True])
-@pytest.mark.parametrize("why", ["block", "task", "timeout"])
-def test_the_handler_interrupts_a_charge(bank: Bank, why: str, as_child: bool) -> None:  # contract: U26
-    async def decline() -> None:
-        await wait_until_async(bank.begun.is_set)
-        raise Dead("out of stock")
+def test_a_cancel_compensates_after_a_step_has_timed_out(shop: Shop, bank: Bank, as_child: bool) -> None:
+    # contract: U20
+    async def charge() -> None:
+        shop.note("charge")
+        if shop.calls == ["charge"]:
+            await hang_until_timeout()
 
     async def pay(ctx: Context) -> None:
-        if why == "timeout":
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None) as timeout:
-                    await ctx.astep("charge", bank.charge, lambda: timeout.reschedule(0))
-            await decline()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(ctx.astep("charge", bank.charge))
-            await decline() if why == "block" else group.create_task(decline())
+        await ctx.astep("charge", charge)
 
-    bank.check_that_a_person_decides(bank.enqueue(pay, as_child=as_child))
-
-
-@pytest.mark.parametrize("why", ["step was retried", "child was retried", "long ago"])
-def test_only_an_old_interruption_needs_no_person(shop: Shop, bank: Bank, why: str) -> None:  # contract: U26
-    async def pay(ctx: Context) -> None:
-        await (bank.charge(time_out) if "child" in why else ctx.astep("charge", bank.charge, time_out))
-
-    id = bank.enqueue(pay, as_child="child" in why)
-    shop.t.drain()
-    shop.t.advance(minutes=61) if why == "long ago" else shop.run(id)
+    id = bank.enqueue(pay, as_child=as_child)
+    assert shop.run(id, 2) == "pending"
     shop.t.jobs.cancel(id)
-    if why == "long ago":
-        assert (shop.run(id), shop.calls) == ("cancelled", ["refund"])
-    else:
-        bank.check_that_a_person_decides(id)
+    assert (shop.run(id), shop.calls) == ("cancelled", ["charge", "charge", "refund"])
 
 
 @only_logic
@@ -167,27 +101,13 @@ def test_only_force_interrupts_the_step_of_a_plain_workflow(shop: Shop, cancels:
     assert (shop.run(id), shop.calls) == ("succeeded", ["rendered", "sent"])
 
 
-@pytest.mark.parametrize("is_retried", [False, True])
-def test_an_interruption_outlasts_continue_as_new(shop: Shop, bank: Bank, is_retried: bool) -> None:  # contract: U26
-    async def pay(ctx: Context) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None) as timeout:
-                await ctx.astep("charge", bank.charge, time_out if is_retried else lambda: timeout.reschedule(0))
-        if ctx.run_number < 3:
-            ctx.continue_as_new()
-
-    shop.run(id := bank.enqueue(pay), 2)
-    shop.t.jobs.cancel(id)
-    bank.check_that_a_person_decides(id)
-
-
 # --- steps beside an error ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_saga", [True, False])
 @pytest.mark.parametrize("cleanup", ["step", "flaky step", "child"])
 @pytest.mark.parametrize("failing", ["step", "child"])
-def test_only_a_restart_retries_a_failure_that_has_led_to_a_step(
+def test_only_force_retries_a_failure_that_has_led_to_a_step(
     shop: Shop, bank: Bank, failing: str, cleanup: str, is_saga: bool
 ) -> None:  # contract: U5
     def charge() -> None:
@@ -219,9 +139,155 @@ def test_only_a_restart_retries_a_failure_that_has_led_to_a_step(
     shop.broken.clear()
     shop.t.jobs.replay(id)
     assert (shop.run(id), shop.calls) == ("dead", ["closed"])
-    assert shop.t.jobs.explain(id).facts["failed_step"] == "charge"
-    shop.t.jobs.replay(id, restart=True, force=is_saga)
-    assert (shop.run(id), shop.calls[1:]) == ("succeeded", ["charged", "ship", "closed"])
+    facts = shop.t.jobs.explain(id).facts
+    assert (facts["failed_steps"], facts["later_steps"]) == (["charge"], ["close"])
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls[1:]) == ("succeeded", ["charged", "ship"])
+
+
+def carrier(shop: Shop, down: set[str]) -> Any:
+    """Return a step's function that fails for the calls in `down`, and notes the others."""
+
+    def call(what: str) -> None:
+        if what in down:
+            raise OSError
+        shop.note(what)
+
+    return call
+
+
+@only_logic
+@pytest.mark.parametrize("end", ["raise", "Dead", "another error", "a wait", "a compensation"])
+def test_a_forced_replay_finishes_a_paid_order(shop: Shop, bank: Bank, end: str) -> None:  # contract: U5
+    call = carrier(shop, down := {"first card", "ship"})
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        try:
+            ctx.step("first card", call, "first card")
+        except StepFailed:
+            ctx.step("second card", call, "charge")
+        if end != "a compensation":
+            ctx.point_of_no_return()
+        try:
+            ctx.step("ship", call, "ship")
+        except Exception:
+            ctx.step("alert", call, "alert")
+            if end == "a wait":
+                ctx.sleep("pause", "1m")
+            elif end == "a compensation":
+                ctx.add_compensation("refund", bank.refund.prepare())
+            elif end != "raise":
+                raise (Dead("no carrier") if end == "Dead" else RuntimeError()) from None
+            raise
+        ctx.sleep("delivery", "1m")
+        ctx.step("mail", call, "mail")
+
+    id = order.enqueue().id
+    assert shop.run(id, 2) == "dead"
+    down.clear()
+    why = shop.t.jobs.explain(id)
+    assert (why.facts["failed_steps"], why.facts["later_steps"][0]) == (["ship"], "alert")
+    assert why.clauses[-1].index("'alert'") < why.clauses[-1].index("--force") < why.clauses[-1].index("--restart")
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id, 2), shop.calls) == ("succeeded", ["charge", "alert", "ship", "mail"])
+
+
+@only_logic
+@pytest.mark.parametrize("then", ["mail after except", "mail inside except", "raise", "refund and raise"])
+def test_no_replay_ships_again_after_a_fallback(shop: Shop, then: str) -> None:  # contract: U5
+    call = carrier(shop, down := {"ship", "mail"})
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        ctx.point_of_no_return()
+        try:
+            ctx.step("ship", call, "ship")
+        except StepFailed:
+            ctx.step("instead", call, "refund" if "refund" in then else "fallback")
+            if "raise" in then:
+                raise
+            if then == "mail inside except":
+                ctx.step("mail", call, "mail")
+        if then == "mail after except":
+            ctx.step("mail", call, "mail")
+
+    id = order.enqueue().id
+    assert shop.run(id) == "dead"
+    down.clear()
+    # If the mail has ended the job, even force leaves the earlier failure alone.
+    assert ("failed_steps" in shop.t.jobs.explain(id).facts) == ("raise" in then)
+    shop.t.jobs.replay(id, force="mail" in then)
+    assert (shop.run(id), shop.calls[1:]) == (("dead", []) if "raise" in then else ("succeeded", ["mail"]))
+
+
+@only_logic
+def test_force_forgets_a_failure_that_new_code_has_handled(shop: Shop) -> None:  # contract: U5
+    call, has_fallback = carrier(shop, down := {"ship", "mail"}), False
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        try:
+            ctx.step("ship", call, "ship")
+        except StepFailed:
+            ctx.step("alert", call, "alert")
+            if not has_fallback:
+                raise
+            ctx.step("fallback", call, "fallback")
+        ctx.step("mail", call, "mail")
+
+    shop.run(id := order.enqueue().id)
+    has_fallback = True
+    shop.t.jobs.replay(id)
+    assert shop.run(id) == "dead"
+    down.clear()
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["alert", "fallback", "mail"])
+
+
+@only_logic
+def test_a_forced_replay_waits_again_after_a_timeout(shop: Shop) -> None:  # contract: U5, U8
+    packed = Signal[None]("packed")
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        try:
+            ctx.wait_signal("packed", packed, timeout="1m")
+        except SignalTimeout:
+            ctx.step("alert", shop.note, "alert")
+            raise
+
+    id = order.enqueue().id
+    assert shop.run(id, 2) == "dead"
+    shop.t.jobs.replay(id, force=True)
+    order.signal(packed, None, id=id)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["alert"])
+
+
+@only_logic
+def test_a_forced_replay_drops_no_compensation_and_resumes_no_undone_saga(shop: Shop) -> None:  # contract: U5, U22
+    call = carrier(shop, down := {"ship", "refund"})
+    undo = shop.job(max_attempts=1)(call)
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", undo.prepare("refund"))
+        try:
+            ctx.step("ship", call, "ship")
+        except StepFailed:
+            ctx.add_compensation("apology", undo.prepare("apology"))
+            raise Dead("no carrier") from None
+
+    id = order.enqueue().id
+    assert shop.run(id) == "dead"
+    assert "failed_steps" not in shop.t.jobs.explain(id).facts
+    shop.t.jobs.replay(shop.t.steps(id)["refund"].job_id, force=True)
+    shop.t.drain()
+    down.clear()
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls) == ("dead", ["apology", "refund"])
+    with pytest.raises(InvalidState, match="repeats every step"):
+        shop.t.jobs.replay(id, force=True)
 
 
 @only_logic
@@ -371,7 +437,7 @@ def test_a_replay_retries_an_uncaught_failure_that_a_timeout_has_hidden(
     shop.broken.add(0)
     id, replays = order.enqueue().id, list[object]()
     assert (shop.run(id), shop.calls) == ("dead", ["charge", "reserve"])
-    assert "failed_step" not in shop.t.jobs.explain(id).facts
+    assert "failed_steps" not in shop.t.jobs.explain(id).facts
     if then != "still broken":
         shop.broken.clear()
     replays.append(shop.t.jobs.replay(id))

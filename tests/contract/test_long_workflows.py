@@ -495,7 +495,7 @@ async def test_the_steps_that_run_are_named(app_factory: Callable[..., App], dat
         await asyncio.gather(*(ctx.astep(name, done.wait) for name in "ab"), ctx.astep("c", asyncio.sleep, 0))
 
     async def named() -> bool:
-        return (await asyncio.to_thread(live.app.jobs.explain, job.id)).clauses[-1] == "it is in step 'a' and 1 more"
+        return (await asyncio.to_thread(live.app.jobs.explain, job.id)).clauses[-1] == "it is in steps 'a', 'b'"
 
     job = await export.aenqueue()
     async with live.worker():

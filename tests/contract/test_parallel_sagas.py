@@ -71,8 +71,8 @@ def test_a_task_group_lets_the_charge_finish(shop: Shop, why: str, place: str) -
         await ctx.astep("backorder", shop.note, "backorder")
 
     assert run_saga(shop, body) == {"cancel": "cancelled", "caught": "succeeded"}.get(why, "dead")
-    # An error outside of a step interrupts the charge, so the refund waits for a person.
-    assert shop.calls[1:] == {"branch": [], "caught": ["charged", "backorder"]}.get(why, ["charged", "refund"])
+    # An error outside of a step interrupts the charge.
+    assert shop.calls[1:] == {"branch": ["refund"], "caught": ["charged", "backorder"]}.get(why, ["charged", "refund"])
 
 
 @pytest.mark.parametrize("how", ["group", "gather"])

@@ -1,8 +1,10 @@
-"""Every event, and every pair of events, at every place of five sagas (U12, U19 to U26).
+"""Every event, and every pair of events, at every place of five sagas (U5, U12, U19 to U25).
 
 An order runs once, and notes the places that it passes. It then runs again for each event at each of them, and those
 runs note the places for a second event. Only the order's own ledger says what was paid and shipped.
-A first event that is refused or deduplicated changes nothing, so the single events cover its pairs.
+An event that is refused or deduplicated changes nothing. So it needs no order of its own, and is tried in passing.
+
+A charge that its caller gives up, for whatever reason, arrives when all is at rest. The refund voids it by its key.
 """
 
 from __future__ import annotations
@@ -10,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
+import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -28,11 +31,11 @@ from support.shop import Shop, only_logic, open_shop
 shop = pytest.fixture(open_shop)
 pytestmark = only_logic
 approval = Signal[None]("approval")
-SAGAS = ["readme", "awaiting", "nested", "parallel", "grouped"]
-AT_REST = ["cancel", "enqueue", "replay"]
-EVENTS = [*AT_REST, "crash", "bug", "unseen cancel", "shutdown", "timeout"]
-PARTS = {"crash": 3}
-"""The number of test cases that share the pairs after this event. After a crash, a saga passes the most places."""
+PARTS = {"readme": 4, "awaiting": 4, "nested": 12, "parallel": 10, "grouped": 12}
+"""The sagas, and how many test cases share the pairs of each."""
+AT_REST = ["cancel", "cancel by key", "enqueue", "replay"]
+IN_HANDLER = ["unseen cancel", "cancel by key", "enqueue", "replay", "crash", "bug", "shutdown", "timeout"]
+IN_CHARGE = [*IN_HANDLER, "client timeout"]
 TRIES = 5
 Place = tuple[str, int]
 """A name, and how often the order has been there."""
@@ -46,7 +49,6 @@ class Order:
     key: str
     plan: Plan
     happened: int = 0
-    was_refused: bool = False
     visits: Counter[str] = field(default_factory=Counter, repr=False)
     following: list[Plan] = field(default_factory=list, repr=False)
     """The plans with one more event."""
@@ -56,11 +58,15 @@ class Order:
     """The jobs whose retry times out, too."""
     has_moved: bool = True
     charged: set[int] = field(default_factory=set)
-    in_flight: dict[int, Any] = field(default_factory=dict)
-    """The attempts whose charge was interrupted. It lands when all is at rest, unless their process has crashed."""
+    sent: set[int] = field(default_factory=set)
+    """The charges that have begun. Those that were given up arrive late."""
     refunded: set[int] = field(default_factory=set)
     reserved: set[int] = field(default_factory=set)
     shipped: set[int] = field(default_factory=set)
+    has_shipped_unpaid: bool = False
+    at_point: set[int] = field(default_factory=set)
+    forbidden: set[int] = field(default_factory=set)
+    """The jobs that were cancelled between their charge and their point of no return."""
 
     @property
     def paid(self) -> set[int]:
@@ -71,9 +77,9 @@ class Order:
         return self.happened < len(self.plan)
 
 
-def is_refused(change: Callable[[int], object], id: int) -> bool:
+def is_refused(change: Callable[..., object], id: int, **options: Any) -> bool:
     try:
-        change(id)
+        change(id, **options)
     except (InvalidState, KeyTaken):
         return True
     return False
@@ -81,25 +87,35 @@ def is_refused(change: Callable[[int], object], id: int) -> bool:
 
 def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
     job = world.shop.job(retry_on=(OSError,), dedupe_for="1d")
-    at, act = world.at, world.act
+    at = world.at
 
     async def aat(key: str, place: str) -> None:
         await asyncio.to_thread(at, key, place)
 
+    def call(key: str, what: str, id: int) -> Iterator[str]:
+        """Have a step's effect, and yield its places. They are where an interruption does the most harm."""
+        order = world.orders[key]
+        if what == "charged":
+            order.sent.add(id)
+        if what != "reserved":
+            yield f"early in {what}"
+        if what == "shipped" and id not in order.paid:
+            order.has_shipped_unpaid = True
+        getattr(order, what).add(id)
+        if what in {"reserved", "shipped"}:
+            yield f"late in {what}"
+
+    def act(key: str, what: str, id: int) -> None:
+        for place in call(key, what, id):
+            at(key, place)
+
     async def astep(ctx: Context, key: str, what: str) -> None:
-        async def call() -> None:
-            order = world.orders[key]
-            try:
-                await aat(key, f"early in {what}")
-            except asyncio.CancelledError:
-                if what == "charged":
-                    order.in_flight[ctx.id] = current.get()
-                raise
-            getattr(order, what).add(ctx.id)
-            await aat(key, f"late in {what}")
+        async def aact() -> None:
+            for place in call(key, what, ctx.id):
+                await aat(key, place)
 
         await aat(key, f"before {what}")
-        await ctx.astep(what, call)
+        await ctx.astep(what, aact)
         await aat(key, f"after {what}")
 
     def pay(ctx: Context, key: str, id: int) -> None:
@@ -112,6 +128,7 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
     def ship(ctx: Context, key: str) -> None:
         ctx.wait_signal("approval", approval, timeout="3d")
         at(key, "before the point")
+        world.orders[key].at_point.add(ctx.id)
         ctx.point_of_no_return()
         at(key, "before shipped")
         if not ctx.stopping:
@@ -129,13 +146,13 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
     async def aship(ctx: Context, key: str) -> None:
         await ctx.await_signal("approval", approval, timeout="3d")
         await aat(key, "before the point")
+        world.orders[key].at_point.add(ctx.id)
         await ctx.apoint_of_no_return()
         await astep(ctx, key, "shipped")
 
     @job
     def refund(key: str, id: int) -> None:
-        if id in world.orders[key].charged:
-            act(key, "refunded", id)
+        act(key, "refunded", id)
 
     @job
     def release(key: str, id: int) -> None:
@@ -159,9 +176,13 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
         at(key, "start")
         ctx.add_compensation("refund", refund.prepare(key, ctx.id))
         at(key, "before the child")
-        ctx.child("payment", payment.prepare(key, ctx.id))
-        at(key, "after the child")
-        ship(ctx, key)
+        try:
+            ctx.child("payment", payment.prepare(key, ctx.id))
+            at(key, "after the child")
+            ship(ctx, key)
+        except Exception:
+            ctx.step("alert", at, key, "early in alert")
+            raise
 
     @job
     async def parallel(ctx: Context, key: str) -> None:
@@ -186,19 +207,17 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
 class World:
     """The orders of one saga, and what happens to them."""
 
-    def __init__(self, shop: Shop, saga: str) -> None:
+    def __init__(self, shop: Shop, saga: str, depth: int) -> None:
+        self.depth = depth
+        """The number of events in the longest plans."""
         self.shop, self.t, self.jobs = shop, shop.t, shop.t.jobs
         self.orders: dict[str, Order] = {}
         self.saga = declare(self)[saga]
         self.endings: Counter[str] = Counter()
+        self.forced = 0
         self.has_events = True
         self._keys = map(str, itertools.count())
         self._one_at_a_time = threading.Lock()
-
-    def act(self, key: str, what: str, id: int) -> None:
-        self.at(key, f"early in {what}")
-        getattr(self.orders[key], what).add(id)
-        self.at(key, f"late in {what}")
 
     def at(self, key: str, name: str) -> None:
         """Pass a place in a handler."""
@@ -224,21 +243,44 @@ class World:
         for event in (event for where, event in order.plan if where == place):
             order.happened += 1
             self.apply(order, event, attempt)
-        if order.happened == len(order.plan) and not order.was_refused:
-            order.following += [(*order.plan, (place, event)) for event in (EVENTS if attempt else AT_REST)]
+        if order.happened == len(order.plan) < self.depth:
+            for event in IN_CHARGE if name == "early in charged" else IN_HANDLER if attempt else AT_REST:
+                if not self.try_in_passing(order, event):
+                    order.following.append((*order.plan, (place, event)))
+
+    def try_in_passing(self, order: Order, event: str) -> bool:
+        """Return whether an event should change nothing. If so, apply it, so that the ledger shows any harm."""
+        if event == "enqueue":
+            is_void = self.jobs.get(order.ids[-1]).state in {"pending", "running"}
+        elif event == "replay":
+            is_void = all(is_refused(self.jobs.replay, id, dry_run=True) for id in {*order.ids, *order.children})
+        else:
+            is_void = "cancel" in event and is_refused(self.jobs.cancel, order.ids[-1], dry_run=True)
+        if is_void:
+            self.request(order, event)
+        return is_void
+
+    def request(self, order: Order, event: str) -> bool:
+        """Make a customer's or an operator's request, and return whether it was accepted."""
+        if event == "enqueue":
+            job = self.saga.using(key=order.key).enqueue(order.key)
+            order.ids += [job.id] if job.id not in order.ids else []
+            return job.created
+        if event == "replay":
+            refusals = [is_refused(self.jobs.replay, id) for id in sorted({*order.ids, *order.children})]
+            return not all(refusals)
+        order.forbidden |= {order.ids[-1]} & order.sent - order.at_point
+        if event == "cancel by key":
+            return self.jobs.cancel(job=self.saga.name, key=order.key).count > 0
+        return not is_refused(self.jobs.cancel, order.ids[-1])
 
     def apply(self, order: Order, event: str, attempt: Any = None) -> None:
-        if event.endswith("cancel"):
-            order.was_refused = is_refused(self.jobs.cancel, order.ids[-1])
-            if attempt and event == "cancel":
+        if event in {*AT_REST, "unseen cancel"}:
+            self.request(order, event)
+            if attempt and event == "cancel by key":
                 _poll_cancel(attempt)
-        elif event == "enqueue":
-            job = self.saga.using(key=order.key).enqueue(order.key)
-            order.ids.append(job.id)
-            order.was_refused = not job.created
-        elif event == "replay":
-            refusals = [is_refused(self.jobs.replay, id) for id in sorted({*order.ids, *order.children})]
-            order.was_refused = all(refusals)
+        elif event == "client timeout":
+            raise TimeoutError
         elif event == "shutdown":
             attempt.ask_to_stop(None)
         elif event == "timeout":
@@ -288,7 +330,7 @@ class World:
 
     def check(self) -> None:
         for order in self.orders.values():
-            order.charged |= {id for id, attempt in order.in_flight.items() if not attempt.lost}
+            order.charged |= order.sent
         dead = {job.id for job in self.jobs.list(state="dead", limit=1000).items}
         stopped = [order for order in self.orders.values() if dead & {*order.ids, *order.children}]
         reported = {each.kind: each.count for each in self.t.app.status().problems if each.needs_attention}
@@ -301,41 +343,41 @@ class World:
             if not order.has_missed:
                 self.endings[ending] += 1
 
-        # A person replays each order's latest job. Only a cancel may then leave an order unshipped.
-        cancelled = {order.key for order in self.orders.values() if any("cancel" in event for _, event in order.plan)}
-        for order in stopped:
-            if "failed_step" in self.jobs.explain(order.ids[-1]).facts:  # only a step in `finally` may cause that
-                assert "close" in {step.name for step in self.t.app.steps.get(order.ids[-1]).steps}, order
-                self.jobs.cancel(order.ids[-1])
-                cancelled.add(order.key)
-                self.settle(has_events=False)
-            for id in dead & {order.ids[-1], *order.children}:
-                with suppress(InvalidState):
-                    self.jobs.replay(id)
-        self.settle(has_events=False)
+        # A person replays each order's latest job, as `explain` advises. Only a cancel may leave an order unshipped.
+        for _ in range(2):  # after a crash, it takes a replay to find out that force is needed
+            dead = {job.id for job in self.jobs.list(state="dead", limit=1000).items}
+            for order in stopped:
+                for id in dead & {order.ids[-1], *order.children}:
+                    later = self.jobs.explain(id).facts.get("later_steps")
+                    assert later is None or {"alert", "close"} & {*later}, order
+                    self.forced += bool(later)
+                    with suppress(InvalidState):
+                        self.jobs.replay(id, force=bool(later))
+            self.settle(has_events=False)
         for order in self.orders.values():
             assert order.reserved <= order.shipped == order.paid, order
-            if order.key not in cancelled:
+            assert not order.shipped & order.forbidden, order
+            assert not order.has_shipped_unpaid, order
+            if not any("cancel" in event for _, event in order.plan):
                 assert (len(order.shipped), order.refunded) == (1, set()), order
         assert self.shop.count("rowlock_job WHERE state IN ('pending', 'running')") == 0
 
 
-@pytest.mark.parametrize("saga", SAGAS)
-def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U12, U20, U21, U25
-    world = World(shop, saga)
+@pytest.mark.parametrize("saga", PARTS)
+def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U5, U12, U20, U21, U25
+    world = World(shop, saga, depth=1)
     world.run(world.run([()]))
     assert set(world.endings) == {"shipped", "undone", "stopped"}
+    assert bool(world.forced) == (saga in {"nested", "grouped"})
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # the default, but a file with this mark starts first
-@pytest.mark.parametrize(("first", "part"), [(event, part) for event in EVENTS for part in range(PARTS.get(event, 1))])
-@pytest.mark.parametrize("saga", SAGAS)
-def test_no_pair_of_events_loses_money(shop: Shop, saga: str, first: str, part: int) -> None:
-    # contract: U12, U20, U21, U25
-    world = World(shop, saga)
-    plans = sorted(plan for plan in world.run([()]) if plan[0][1] == first)
-    world.run(world.run(plans[part :: PARTS.get(first, 1)]))
+@pytest.mark.parametrize(("saga", "part"), [(saga, part) for saga, parts in PARTS.items() for part in range(parts)])
+def test_no_pair_of_events_loses_money(shop: Shop, saga: str, part: int) -> None:  # contract: U5, U12, U20, U21, U25
+    world = World(shop, saga, depth=2)
+    # By a checksum, because each case finds the places anew, and parallel steps pass them in any order.
+    plans = [plan for plan in world.run([()]) if zlib.crc32(repr(plan).encode()) % PARTS[saga] == part]
+    world.run(world.run(plans))
     print(world.endings)
     # Concurrent steps and jobs can pass their places in another order, so that a planned one doesn't come.
     assert world.endings["missed"] < world.endings.total() / 20

@@ -164,6 +164,32 @@ def test_a_bulk_command_says_how_many_jobs_it_skips(cli: Any) -> None:  # contra
 
 
 @only_logic
+@pytest.mark.parametrize("by", ["page", "command"])
+def test_an_operator_forces_a_replay(shop: Shop, ada: Visitor, cli: Any, by: str) -> None:  # contract: U5, U18
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        try:
+            ctx.step("ship", shop.fail if shop.broken else shop.note, "ship")
+        finally:
+            ctx.step("alert", shop.note, "alert")
+
+    shop.broken.add(0)
+    shop.run(id := order.enqueue().id)
+    shop.broken.clear()
+    if by == "command":
+        assert "step 'alert' came after" in " ".join(cli("jobs", "explain", str(id)).out.split())
+        cli("jobs", "replay", "--force", str(id))
+    else:
+        assert "step 'alert' came after" in ada.text(f"/jobs/{id}")
+        assert "replay_forced" in offered(ada, f"/jobs/{id}") - offered(ada, "/jobs?state=dead")
+        page = ada.get(f"/change?action=replay_forced&id={id}&state=dead").text
+        [previewed] = re.findall(r'name="previewed" value="([^"]*)"', page)
+        ada.post("/change", action="replay_forced", state="dead", previewed=previewed)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["ship", "alert", "ship"])
+    assert [each.detail.get("force") for each in shop.t.app.audit.list().items] == [True]
+
+
+@only_logic
 def test_a_failed_step_ends_before_the_compensations_begin(shop: Shop, ada: Visitor) -> None:  # contract: U18
     def ship() -> None:
         raise Dead("sold out")

@@ -621,6 +621,27 @@ def test_a_replayed_job_gets_its_signal_or_waits_anew(shop: Shop) -> None:  # co
     assert shop.run(late) == "pending"
 
 
+def test_a_wait_for_a_signal_ends_at_a_datetime(shop: Shop) -> None:  # contract: U8
+    t, closes = shop.t, shop.t.now + timedelta(hours=1)
+
+    @shop.job()
+    def auction(ctx: Context, start: str, is_naive: bool = False) -> None:
+        ctx.sleep("start", start)
+        ctx.wait_signal("bid", approval, timeout=closes.replace(tzinfo=None) if is_naive else closes)
+
+    silent, early, late = (auction.enqueue(start).id for start in ("0s", "2h", "2h"))
+    naive = auction.enqueue("0s", is_naive=True).id
+    auction.signal(approval, None, id=early)
+    t.drain()
+    assert (t.steps(silent)["bid"].until, t.jobs.get(naive).error_class) == (closes, "rowlock.errors.StepError")
+    t.advance(hours=2)
+    auction.signal(approval, None, id=late)
+    assert shop.run(early) == "succeeded"
+    assert {t.jobs.get(id).error_class for id in (silent, late)} == {"rowlock.errors.SignalTimeout"}
+    t.jobs.replay(late)
+    assert shop.run(late) == "succeeded"
+
+
 def test_a_cancelled_job_that_is_restarted_does_not_finish_its_old_wait(shop: Shop) -> None:  # contract: U12
     @shop.job()
     def order(ctx: Context, what: str) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rowlock import Ack, App, Context, Dead, Drop, JobGroup, Retry, Signal
+from rowlock.errors import StepFailed
 from support.shop import Shop, only_logic, open_shop
 from support.waiting import wait_until_async
 
@@ -311,3 +312,51 @@ def test_a_new_run_gets_the_declared_attempts_and_timeout(shop: Shop) -> None:  
     shop.execute("UPDATE rowlock_job SET max_attempts = 1, timeout_ms = 40000")
     shop.run(id, 2)
     assert (shop.t.jobs.get(id).max_attempts, shop.t.jobs.get(id).timeout_ms) == (7, 50_000)
+
+
+def test_a_parallel_step_that_is_renamed_runs_again_unless_it_is_patched(shop: Shop) -> None:  # contract: U12, U23
+    is_deployed = False
+
+    @shop.job()
+    async def order(ctx: Context, is_patched: bool) -> None:
+        is_new = is_deployed and (not is_patched or await ctx.apatched("capture"))
+        charge = ctx.astep("capture" if is_new else "charge", shop.note, f"charge {is_patched}")
+        await asyncio.gather(ctx.astep("reserve", list), charge)
+        await ctx.asleep("pack", "1m")
+
+    ids = [order.enqueue(is_patched).id for is_patched in (False, True)]
+    shop.t.drain()
+    is_deployed = True
+    assert [shop.run(id) for id in ids] == ["succeeded"] * 2
+    assert sorted(shop.calls) == ["charge False", "charge False", "charge True"]
+
+
+def test_a_branch_that_outlives_a_failed_gather_and_a_wait_is_no_changed_code(shop: Shop) -> None:  # contract: U12
+    @shop.job(max_attempts=1)
+    async def trip(ctx: Context) -> None:
+        waits, has_waited = asyncio.Event(), asyncio.Event()
+
+        async def reserve() -> None:
+            await waits.wait()
+
+        async def hotel() -> None:
+            await ctx.astep("reserve", reserve)
+            await (waits if was_signalled else has_waited).wait()
+            await ctx.astep("confirm", shop.note, "confirm")
+
+        branch = asyncio.create_task(hotel())
+        with suppress(StepFailed):
+            await asyncio.gather(branch, ctx.astep("flight", shop.fail, "flight"))
+        waits.set()
+        try:
+            if was_signalled:  # this time, the branch comes to its new step before the handler is back at its wait
+                await branch
+            await ctx.await_signal("agent", approval, timeout="3d")
+        finally:
+            has_waited.set()
+
+    was_signalled, id = False, trip.enqueue().id
+    assert (shop.run(id), shop.calls) == ("pending", ["flight"])
+    was_signalled = True
+    trip.signal(approval, True, id=id)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["flight", "confirm"])

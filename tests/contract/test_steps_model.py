@@ -252,9 +252,6 @@ class Workflows:
                 self.job.signal(go, number, id=id)
         for _ in range(30):
             t.drain()
-            for job in t.jobs.list(job="workflow", state="dead").items:
-                if "interrupted" in t.jobs.explain(job.id).facts:
-                    t.jobs.replay(job.id)
             if not (left := t.jobs.list(job="workflow", state="pending").items):
                 return [t.jobs.get(id).state for id in ids]
             for job in left:

@@ -140,40 +140,6 @@ def work(ctx: Context) -> None:
     assert worker.wait() == 0
 
 
-# contract: U26
-@all_on_sqlite("when", ["in the step", "after its retry"])
-def test_a_cancelled_saga_stops_after_its_process_is_killed(kill_kit: Any, when: str, dialect: str) -> None:
-    kit = kill_kit(
-        HEAD
-        + """
-@jobs.job(name="refund", max_attempts=1, timeout=30)
-def refund(ctx: Context) -> None:
-    note("refund", ctx)
-
-def charge(ctx: Context, when: str) -> None:
-    if when == "in the step" or ctx.attempt > 1:
-        app.jobs.cancel(ctx.id)
-    if ctx.attempt == 1:
-        time.sleep(60)
-
-@jobs.job(name="order", max_attempts=2, timeout=5, executor="process")
-def order(ctx: Context, when: str) -> None:
-    ctx.add_compensation("refund", refund.prepare())
-    ctx.step("charge", charge, ctx, when)
-    ctx.sleep("pack", "1d")
-""",
-        job=JOB,
-    )
-    jobs, id = kit.module.app.jobs, kit.module.order.enqueue(when).id
-    kit.start()
-    wait_until(lambda: jobs.get(id).state in {"dead", "cancelled"}, what=kit.story)
-    assert not kit.effects()
-    assert jobs.explain(id).facts["interrupted"]
-    jobs.replay(id)
-    wait_until(lambda: jobs.get(id).state == "cancelled", what=kit.story)
-    assert [effect.what for effect in kit.effects()] == ["refund"]
-
-
 # contract: R3, R4
 @all_on_sqlite("how", ["crashes", "exits", "SystemExit", "eats memory", "fails oddly", "floods its output"])
 def test_a_crash_ends_only_its_attempt(kill_kit: Any, engine: sa.Engine, how: str, dialect: str) -> None:

@@ -153,10 +153,6 @@ def test_a_saga_whose_only_attempt_ends_compensates_only_after_a_cancel(
         wait_until(lambda: jobs.get(id).state == "dead", what=kit.story)
         assert kit.effects("refund") == []
         jobs.cancel(id)
-    if how == "timeout":  # the killed process's call may still take effect (U26)
-        wait_until(lambda: jobs.explain(id).facts.get("interrupted"), what=kit.story)
-        assert kit.effects("refund") == []
-        jobs.replay(id)
     wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
     assert (jobs.get(id).state, len(kit.effects("refund"))) == ("cancelled", 1)
     assert len(kit.effects("charged")) == (how == "cancel")

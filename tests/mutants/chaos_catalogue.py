@@ -256,9 +256,7 @@ BUGS: list[Mutant] = [
     ),
     bug(
         "steps: a sleep ends after a tenth",
-        Change(
-            f"{FEATURES}/steps/waits.py", 'self._span(sleep.until, "the duration")', 'self._span(sleep.until, "") / 10'
-        ),
+        Change(f"{FEATURES}/steps/waits.py", "_time_of(end, now))", "now + (_time_of(end, now) - now) / 10)"),
     ),
     bug(
         "expiry: claims ignore it",

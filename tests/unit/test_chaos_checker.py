@@ -232,13 +232,6 @@ class Evidence:
         for number, (kind, _, name) in enumerate(each.partition(" ") for each in events):
             self.log(f"saga_{kind}", start + number / 100, id=f"{item} {name}".strip(), name=name, **fields)
 
-    def halt_process(self, item: str, outcome: str) -> None:
-        """Stop a saga before it compensates, after an attempt in a handler process with this outcome."""
-        self.rows[item]["job"] = "steps.saga.process"
-        claim = {"job_id": self.rows[item]["id"], "attempt": 1, "worker": "host:1-abc", "token": "in a process"}
-        self.insert("rowlock_attempt", **claim, outcome=outcome, started_at=10, ended_at=12)
-        self.halt(item, "", has_begun=True)
-
     def halt(self, item: str, error: str, category: str = "failed", *, has_begun: bool = False) -> None:
         self.note(item, 13, "halted", has_begun=has_begun, category=category, error=error)
 
@@ -499,7 +492,6 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "saga_endings: compensated after the point": lambda e: e.note("trip", 11, "passing", "passed"),
     "saga_reasons: a decision waits": lambda e: e.halt("trip", "", "rejected"),
     "saga_reasons: unchanged code stops": lambda e: e.event("saga_attempt", "renamed").update(code="1"),
-    "saga_reasons: a process that wasn't killed stops": lambda e: e.halt_process("trip", "cancelled"),
     "saga_reasons: a compensation is cancelled": lambda e: e.halt("trip", "", has_begun=True),
     "compensation_order: oldest first": lambda e: e.note("trip", 103.5, "undoing a"),
     "compensation_order: side by side": lambda e: e.event("saga_undone", "trip c").update(at=105),
@@ -555,11 +547,6 @@ def test_a_correct_history_passes_every_rule() -> None:
     for verdict in checker.check(Evidence().history()):
         assert verdict.cases, verdict
         assert not verdict.violations
-
-
-def test_a_saga_may_stop_after_its_process_was_killed() -> None:  # contract: U26
-    (evidence := Evidence()).halt_process("trip", "timed_out")
-    assert "saga_reasons" not in {each.rule.name for each in checker.check(evidence.history()) if each.violations}
 
 
 # contract: E2, E4, F1, F2, F3, K2, L1, L8, P3, T5, T6

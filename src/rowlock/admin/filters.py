@@ -40,7 +40,10 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
     dry_run: bool
     """Change nothing, and return what would be changed."""
     force: bool
-    """Let a cancel, a purge or a restart drop compensations, override a point of no return, or interrupt a step."""
+    """Let a cancel, a purge or a restart drop compensations, override a point of no return, or interrupt a step.
+
+    Without `restart`, it only lets a replay retry a failed step that other steps have followed.
+    """
     progress: Callable[[int], object] | None
     """Called after each step of 200 jobs with the number changed so far. If it raises, the change stops there."""
 

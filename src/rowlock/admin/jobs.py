@@ -65,14 +65,15 @@ def _page_query(wanted: Filter, limit: int, after: int | None, timeout: Duration
 
 
 def _check_replay_options(action: Action, *, runnable: bool, restart: bool, force: bool) -> None:
-    if force and not (restart or action in {Action.CANCEL, Action.PURGE}):
-        raise ArgumentError("Only a cancel, a purge and a replay with `restart` take `force`. Leave it out.")
+    if force and action not in {Action.CANCEL, Action.PURGE, Action.REPLAY}:
+        raise ArgumentError("Only a cancel, a purge and a replay take `force`. Leave it out.")
     if (runnable or restart) and action is not Action.REPLAY:
         raise ArgumentError(
             f"Only replay() takes `{'runnable' if runnable else 'restart'}`. Leave it out of {action}()."
         )
-    if runnable and restart:
-        raise ArgumentError("`runnable` and `restart` can't be combined. Pass only one of them.")
+    if runnable and (restart or force):
+        other = "restart" if restart else "force"
+        raise ArgumentError(f"`runnable` and `{other}` can't be combined. Pass only one of them.")
 
 
 class StoredJobs:
@@ -235,6 +236,9 @@ class StoredJobs:
 
         Cancelled jobs are selected only by id, or with `state="cancelled"`. They keep a `run_at` in the future. A batch
         that has ended doesn't enqueue its callback again.
+
+        A job with steps retries the step whose failure has ended it. If other steps have followed that failure, this
+        needs `force=True`, because they may have undone or replaced the work. `explain` names them.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.

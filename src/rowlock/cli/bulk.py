@@ -35,7 +35,7 @@ Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs th
 Restart = Annotated[
     bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
 ]
-Force = Annotated[bool, typer.Option("--force", help="Give up a saga without compensating, or interrupt a step.")]
+Force = Annotated[bool, typer.Option("--force", help="Override what protects a saga or a step, as described above.")]
 _OWN_OPTIONS = {"runnable": {"replay"}, "restart": {"replay"}, "force": {"replay", "purge", "cancel"}}
 """The options that only some verbs have."""
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
@@ -108,8 +108,10 @@ replay = _command(
 
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
 
-    A job with steps goes on after the saved ones, unless --restart is given. Once its compensations have begun, a
-    replay goes on with them, and only --restart runs its handler again.
+    A job with steps goes on after the saved ones, or with its compensations once they have begun. If other steps have
+    followed the failed one, only --force retries it. They may have undone its work, so read `jobs explain` first.
+
+    --restart repeats every step. An unfinished saga also needs --force for that, which drops its compensations.
 
     After a deploy, --runnable selects the jobs that were blocked as unknown_job, schema_mismatch or invalid_policy, and
     that this program can now run. They keep their attempt counts and expiry. It needs no other filter.
@@ -131,7 +133,7 @@ purge = _command(
     Pass an ID, or at least one filter. Every given filter must match. Before it deletes several jobs, the command
     asks, unless --yes is given. It reports its progress on stderr.
 
-    Unfinished sagas, and their compensations' own jobs, stay unless --force is given.
+    Unfinished sagas, and their compensations' own jobs, stay unless --force is given. It drops their compensations.
 
     \b
     Examples:

@@ -74,6 +74,8 @@ class ContextBackend(Generic[X]):
     stop = Stop()
     transaction: X | None = None
     """The transaction of a transactional handler, or of its current step."""
+    enqueued_outside_steps: str | None = None
+    """The name of a job that the attempt has enqueued outside of any step."""
 
     def is_held(self) -> bool:
         """Return whether the attempt still owns its job."""
@@ -309,14 +311,14 @@ class Context:
         """`sleep` for async code, with the same arguments."""
         return self._steps.atake(name, Sleep(until))
 
-    def wait_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> T:
+    def wait_signal(self, name: str, signal: Signal[T], *, timeout: Duration | datetime) -> T:
         """Wait without a slot for a signal from `job.signal`. Signals that came earlier count, the oldest first.
 
         Args:
             name: As for `step`.
             signal: The kind of signal.
-            timeout: The maximum wait, 0 to 10 years: seconds, a timedelta or a string such as "3d". A signal that is
-                sent later is left for the next wait.
+            timeout: A datetime with a time zone, which may be in the past. Or a duration of 0 to 10 years: seconds, a
+                timedelta or a string such as "3d". A signal that is sent later is left for the next wait.
 
         Returns:
             The signal's value.
@@ -326,7 +328,7 @@ class Context:
         """
         return self._steps.take(name, SignalWait(signal, timeout))
 
-    def await_signal(self, name: str, signal: Signal[T], *, timeout: Duration) -> _Async[T]:
+    def await_signal(self, name: str, signal: Signal[T], *, timeout: Duration | datetime) -> _Async[T]:
         """`wait_signal` for async code, with the same arguments, result and errors."""
         return self._steps.atake(name, SignalWait(signal, timeout))
 

@@ -36,6 +36,9 @@ declared_signals: WeakSet[Signal[Any]] = WeakSet()
 outer_error: ContextVar[BaseException | None] = ContextVar("rowlock_outer_error", default=None)
 """The exception that the program was handling when the handler began. A worker can run in an `except` block."""
 
+inside_step: ContextVar[object] = ContextVar("rowlock_step", default=None)
+"""The steps of the attempt, while one of them runs here."""
+
 
 class Compensation(StrEnum):
     """How far a job is with its compensations. A job without any, and one that has succeeded, has None instead."""
@@ -172,7 +175,7 @@ class SignalWait(NamedTuple):
     """The arguments of `ctx.wait_signal`."""
 
     signal: Signal[Any]
-    timeout: Duration
+    timeout: Duration | datetime
 
 
 class ChildrenWait(NamedTuple):

@@ -89,8 +89,10 @@ class StoreFeature:
         """Return conditions for rows that retention must keep, although they are older than `cutoff`."""
         return ()
 
-    def after_replay(self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool) -> None:
-        """Update rows in the transaction that replays these jobs. With `restart`, delete what they have done so far."""
+    def after_replay(
+        self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool, force: bool
+    ) -> None:
+        """Update rows in the transaction that replays these jobs. The options are those of `app.jobs.replay`."""
 
     def needs(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> Mapping[int, str]:
         """Return those of the jobs that only `force` may cancel or purge, each with a clause that says why."""

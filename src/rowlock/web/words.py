@@ -44,6 +44,7 @@ OUTCOMES = {
 ACTIONS = {
     "replay": "Replay",
     "replay_runnable": "Replay runnable",
+    "replay_forced": "Force replay",
     "purge": "Purge",
     "cancel": "Cancel",
     "compensate": "Compensate",

@@ -22,7 +22,6 @@ class Saga:
         self.script = [action.split() for action in job.arguments["script"]]
         self.span: Span = h.span(job)
         self.undoing_since = self.first("undoing")
-        self.interrupted_at = min([self.first("interrupted"), *_kills(h, job)])
 
     def first(self, kind: str, name: str | None = None) -> float:
         """Return the time of the first such event, or infinity."""
@@ -38,16 +37,6 @@ class Saga:
 
     def is_within(self, other: Saga) -> bool:
         return self is other or self.item.startswith(f"{other.item}/")
-
-
-def _kills(h: History, job: Row) -> Iterator[float]:
-    """Yield when a timeout or a shutdown killed this job's handler process, which can't write that into the ledger."""
-    for row in h.step_attempts[job.id] if job.job.startswith("steps.saga.process") else ():
-        end = h.local(row.ended_at)
-        # After a cancel or a lost settlement, the outcome doesn't say so.
-        had_to_end = job.arguments.get("plan") == "timeout" or h.causes.was_shut_down(pid_of(row.worker), end)
-        if row.outcome in {"timed_out", "interrupted"} or (row.outcome in {"cancelled", "lost"} and had_to_end):
-            yield end - h.clock_error
 
 
 def _ledger(h: History) -> dict[str, list[Row]]:
@@ -115,13 +104,12 @@ def saga_reasons(h: History) -> Cases:
             yield case(asked < saga.undoing_since, f"{saga.where} compensated for no reason", saga.span)
         for halt in saga.events["halted"]:
             message = f"{saga.where} waited for a person after {halt.error or halt.category}"
-            yield case(_may_halt(saga, halt, family), message, saga.span)
+            yield case(_may_halt(saga, halt), message, saga.span)
 
 
-def _may_halt(saga: Saga, halt: Row, family: list[Saga]) -> bool:
+def _may_halt(saga: Saga, halt: Row) -> bool:
     if halt.has_begun:
-        was_interrupted = any(each.is_within(saga) and each.interrupted_at < halt.at for each in family)
-        return was_interrupted or any(action == "dying" for action, *_ in saga.script)
+        return any(action == "dying" for action, *_ in saga.script)
     if halt.error == "StepError":
         return len({each.code for each in saga.events["attempt"]}) > 1 and ["signal"] in saga.script
     return halt.category not in {"rejected", "cancelled"}

@@ -14,7 +14,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError, StepError
-from rowlock.features.steps import interruptions, sql
+from rowlock.features.steps import sql
 from rowlock.features.steps.rows import PUBLISHED, StepStatus
 from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
@@ -78,8 +78,7 @@ SELECT s.id FROM rowlock_signal s
 def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
     """Start a job's next run, in the transaction that has settled the last attempt of the previous one."""
     transitions.CONTINUE_AS_NEW.apply(conn, db, [id], **run.columns)
-    with interruptions.keeping(conn, db, id):
-        conn.execute(_DELETE_STEPS, {"id": id})
+    conn.execute(_DELETE_STEPS, {"id": id})
     _carry_compensations(conn, id)
     ended = (
         f"UPDATE rowlock_attempt SET run_ended_at = {db.dialect.now(db)} WHERE job_id = :id AND run_ended_at IS NULL"

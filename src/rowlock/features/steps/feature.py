@@ -48,11 +48,13 @@ class StepsFeature(Feature):
         sql.delete_of(conn, db, job_ids)
 
     @override
-    def after_replay(self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool) -> None:
+    def after_replay(
+        self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool, force: bool
+    ) -> None:
         if restart:
             continuation.restart(conn, db, job_ids)
         else:
-            sql.replay_failures(conn, db, job_ids)
+            sql.replay_failures(conn, db, job_ids, force=force)
             sql.replay_children(conn, db, job_ids)
 
     @override

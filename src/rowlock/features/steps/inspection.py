@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import func, select, text
+from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import outstanding
-from rowlock.features.steps.rows import CALLS, INTERRUPTED, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
-from rowlock.features.steps.sql import UNREAD
+from rowlock.features.steps.rows import CALLS, FATAL, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
+from rowlock.features.steps.sql import UNREAD, fatal_failures
 from rowlock.features.steps.waking import signals, waiting_parents
 from rowlock.model.durations import about, in_utc
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import ErrorCategory, Hold, State
+from rowlock.model.settlement import Hold, State
 from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import schema
@@ -26,12 +26,13 @@ from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, no_record
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.sagas import holds_up_parent
-from rowlock.store.jobs.transitions import GIVEN_UP
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str
 
 MAX_SIGNALS = 100
 """The number of unread signals that are listed."""
+MAX_NAMES = 10
+"""The number of steps that a sentence names."""
 GRACE = timedelta(minutes=1)
 """How long after its last child a parent may still wait, before that is reported."""
 
@@ -107,7 +108,7 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
     if not 0 <= id <= MAX_ID or (own := conn.execute(found).first()) is None:
         raise no_record(db, id)
     columns = [each for each in _s if values or each is not _s.value]
-    is_shown = _s.kind.not_in([START, INTERRUPTED])
+    is_shown = _s.kind.not_in([START, FATAL])
     rows = fetch(conn, select(*columns).where(_s.job_id == id, is_shown).order_by(_s.number, _s.name))
     children: dict[int, list[Any]] = {}
     if any(row.batch is not None for row in rows):
@@ -164,8 +165,7 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     clauses: list[str] = []
     facts: dict[str, object] = {}
     if names := list(_unfinished(conn, id, state)):
-        steps = f"step {names[0]!r}{f' and {len(names) - 1:,} more' if names[1:] else ''}"
-        clauses.append(f"it is in {steps}" if state is State.RUNNING else f"it stopped in {steps}")
+        clauses.append(f"it {'is' if state is State.RUNNING else 'stopped'} in {_steps(names)}")
         facts["unfinished_steps"] = names
     unread = text(f"SELECT count(*) FROM rowlock_signal s WHERE s.job_id = :id AND {UNREAD}")
     if state not in {State.PENDING, State.RUNNING} and (count := conn.scalar(unread, {"id": id})):
@@ -174,23 +174,24 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     if saga := outstanding.explain(conn, id, state):
         clauses.append(saga[0])
         facts |= saga[1]
-    if state is State.DEAD and facts.get("compensation") not in GIVEN_UP and (name := _kept_failure(conn, id)):
+    if state is State.DEAD and (fatal := fatal_failures(conn, [id])):
+        later = select(_s.name).where(_s.job_id == id, _s.number > fatal[0].number, _s.status != "cancelled")
+        failed = [step.name for step in fatal]
+        followed = [name for name in conn.scalars(later.order_by(_s.number)) if name not in failed]
         clauses.append(
-            f"a replay doesn't retry step {name!r}, because a later step may have undone the work. If that failure "
-            "ends the job, catch it in the handler, or repeat every step with --restart (and --force for a saga)"
+            f"a plain replay doesn't retry {_steps(failed)}, because {_steps(followed)} came after the failure, and "
+            "may have undone or replaced the work. If the work is still needed, replay with --force, which repeats no "
+            "saved step. The last resort is --restart (with --force for a saga), which repeats every step"
         )
-        facts["failed_step"] = name
+        facts |= {"failed_steps": failed, "later_steps": followed}
     return (", and ".join(clauses), facts) if clauses else None
 
 
-def _kept_failure(conn: Connection, id: int) -> str | None:
-    """Return the newest step of a dead job whose failure a replay is known to keep."""
-    failed = select(_s.name).where(_s.job_id == id, _s.status == StepStatus.FAILED.value).order_by(_s.number.desc())
-    category = conn.scalar(select(schema.job.c.error_category).where(schema.job.c.id == id))
-    if category not in {ErrorCategory.FAILED, ErrorCategory.REJECTED}:  # the handler didn't get to `Journal.reopen`
-        own_latest = conn.scalar(select(func.max(_s.number)).where(_s.job_id == id, _s.in_order == 1))
-        failed = failed.where(_s.number < (own_latest or 0))
-    return conn.scalar(failed.limit(1))
+def _steps(names: list[str]) -> str:
+    if len(names) < 2:
+        return f"step {names[0]!r}" if names else "another step"
+    more = f" and {len(names) - MAX_NAMES:,} more" if names[MAX_NAMES:] else ""
+    return f"steps {', '.join(map(repr, names[:MAX_NAMES]))}{more}"
 
 
 def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:

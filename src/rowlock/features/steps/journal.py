@@ -260,12 +260,15 @@ class Journal:
         self.failures.append(Failure(error := _error_of(failed), failed, if_fatal, cause))
         return error
 
-    def reopen(self, names: list[str], *, is_decision: bool) -> Operation[None]:
+    def reopen(self, names: list[str], handling: list[str], *, is_decision: bool) -> Operation[None]:
         """Let a replay retry the steps whose failures end the job, although a sibling's step has saved them as caught.
+
+        `names` are those steps. If the handler has raised another error instead, `handling` has the steps whose
+        failures it was handling. They need a forced replay, like those that have led to other steps.
 
         A timeout or a crash can end the job without this call. Its replay then comes here, and retries them at once.
         """
-        steps = [step for name in names if (step := self._retryable(name))]
+        steps = [step for step in self._failed(names) if not self._has_led_to_steps(step)]
         all_replayed = bool(names) and sum(step.is_replayed_failure for step in steps) == len(names)
         has_new_failure = any(each.error for each in self.failures)  # nobody has asked to retry that one
         at_once = all_replayed and not is_decision and not has_new_failure
@@ -273,14 +276,19 @@ class Journal:
             yield own(partial(sql.reopen, db=self.db, record=self.record, failed=step, at_once=at_once))
         if at_once:
             self.leaving = Snooze(timedelta(0))
+        for step in self._failed(names or handling):
+            if step not in steps:
+                yield own(partial(sql.note_fatal, db=self.db, record=self.record, name=step.name))
 
-    def _retryable(self, name: str) -> Checkpoint | None:
-        """Return a step that is saved as failed, unless it has led to others. Those may have undone the work."""
-        steps = self._steps or {}
-        if (failed := steps.get(key_of(name, StepKind.STEP))) is None or failed.status is not StepStatus.FAILED:
-            return None
-        went_on = name in self.handled or any(it.in_order and it.number > failed.number for it in steps.values())
-        return None if went_on else failed
+    def _failed(self, names: list[str]) -> list[Checkpoint]:
+        """Return those of the steps that are saved as failed."""
+        saved = ((self._steps or {}).get(key_of(name, StepKind.STEP)) for name in names)
+        return [step for step in saved if step is not None and step.status is StepStatus.FAILED]
+
+    def _has_led_to_steps(self, failed: Checkpoint) -> bool:
+        """Return whether other steps have reacted to a failure. They may have undone or replaced the work."""
+        later = (it for it in (self._steps or {}).values() if it.number > failed.number)
+        return failed.name in self.handled or any(it.in_order for it in later)
 
     def cancel(self, name: str, kind: StepKind) -> None:
         """Note that the handler has cancelled a step."""

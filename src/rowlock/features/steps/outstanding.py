@@ -11,7 +11,6 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps import interruptions
 from rowlock.features.steps.rows import OUTSTANDING, StepKind, StepStatus, StoredCall
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
@@ -109,9 +108,6 @@ SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.b
         clause += "".join(
             f" ({row.name!r} is job {row.id}, {row.state})" for row in fetch(conn, text(begun), {"id": id})
         )
-        if calls := interruptions.reported(conn, id):
-            clause += f", but {interruptions.advice(calls)}"
-            facts["interrupted"] = calls
     return clause, facts
 
 

@@ -17,8 +17,12 @@ from rowlock.store.row_format import RowFormat
 
 CHILDREN_ENDED = ""
 """The name of the signal that the end of a batch sends to its parent. Users' signals can't have an empty name."""
-PUBLISHED, START, INTERRUPTED = "published", "start", "interrupted"
-"""The kinds of row that are no checkpoints: a published value, and two notes about a step's function."""
+PUBLISHED, START, FATAL = "published", "start", "fatal"
+"""The kinds of row that are no checkpoints: a published value, and two notes about the step with the same name.
+
+`START` says that its function has begun. `FATAL` says that its failure has ended the job after other steps, so that
+only a forced replay retries it.
+"""
 
 
 class StepKind(StrEnum):
@@ -188,7 +192,7 @@ def _decode(row: Any) -> Checkpoint:
 
 
 _c = schema.step.c
-IS_CHECKPOINT = _c.kind.not_in([literal_column(f"'{kind}'") for kind in (PUBLISHED, START, INTERRUPTED)])
+IS_CHECKPOINT = _c.kind.not_in([literal_column(f"'{kind}'") for kind in (PUBLISHED, START, FATAL)])
 ROW_FORMAT = RowFormat(_c.job_id, _decode, select(schema.step).where(IS_CHECKPOINT).order_by(_c.job_id.desc()))
 _signal = schema.signal.c
 SIGNAL_FORMAT = RowFormat(

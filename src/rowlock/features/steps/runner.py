@@ -8,7 +8,6 @@ import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
@@ -22,7 +21,7 @@ from rowlock.errors import (
     StepError,
     StepFailed,
 )
-from rowlock.features.steps import interruptions, sql
+from rowlock.features.steps import sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.awaiting import Awaits
 from rowlock.features.steps.codecs import published_codec, result_codec
@@ -33,11 +32,10 @@ from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepKind,
 from rowlock.features.steps.statements import Statements
 from rowlock.features.steps.waits import Waiting
 from rowlock.model.attachments import Attachment
-from rowlock.model.context import ProcessContext
 from rowlock.model.error_text import error_class, safe_summary
 from rowlock.model.job import Job
 from rowlock.model.log_labels import job_label
-from rowlock.model.outcomes import Ack, ContinueAsNew, Dead, Drop, Retry
+from rowlock.model.outcomes import Ack, ContinueAsNew, Dead, Drop, Retry, Waits
 from rowlock.model.payload.codec import WireType
 from rowlock.model.settlement import is_outcome, is_retried
 from rowlock.model.steps import (
@@ -52,9 +50,10 @@ from rowlock.model.steps import (
     SignalWait,
     Sleep,
     Wait,
+    inside_step,
     outer_error,
 )
-from rowlock.model.stop import StopLevel, StopReason
+from rowlock.model.stop import StopLevel
 from rowlock.model.validation import check_text, shown, with_stop
 from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.handler_transaction import HandlerTransaction
@@ -76,8 +75,6 @@ _KINDS: dict[type[Request], StepKind] = {
     Patched: StepKind.PATCH,
 }
 _ALONE = WAITS | {StepKind.TRANSACTION, StepKind.POINT}
-
-_inside: ContextVar[StepRunner | None] = ContextVar("rowlock_step", default=None)
 
 
 class _NotCommitted(Exception):  # noqa: N818 - it never leaves this module
@@ -123,7 +120,6 @@ class StepRunner:
         """The tasks that ran beside each failed step. A step from anywhere else may be a reaction to the failure."""
         self._has_ended = False
         self._unfinished: dict[str, datetime] = {}
-        self._interrupted: set[str] = set()
         running.report(Fact.STEPS)
 
     # --- the steps ------------------------------------------------------------------------------------------
@@ -150,7 +146,7 @@ class StepRunner:
             if (step := await self._abegin(name, StepKind.STEP, caught)) is None:
                 step = self._journal.new(name, StepKind.STEP, StepStatus.DONE)
                 with self._calling(step):
-                    value, cancellation = await self._acall(name, partial(function, *args, **kwargs))
+                    value, cancellation = await self._acall(partial(function, *args, **kwargs))
                     value = _unless_outcome(value)
                 step = self._with_result(step, codec, value)
                 await self._sql.arun(partial(self._journal.save, step))
@@ -158,19 +154,14 @@ class StepRunner:
                     raise cancellation
             return result_of(step, codec)
 
-    async def _acall(self, name: str, function: Callable[[], Any]) -> tuple[Any, asyncio.CancelledError | None]:
+    async def _acall(self, function: Callable[[], Any]) -> tuple[Any, asyncio.CancelledError | None]:
         """Await a step's function. Return its result, and the cancellation to raise once that is saved.
 
-        In a saga, it runs on when another step makes a `TaskGroup` cancel it. That spares a person the check.
+        In a saga, it runs on when another step makes a `TaskGroup` cancel it, so that no compensation overtakes it.
         """
 
         async def call() -> Any:
-            taken = _Taken(_this_task(), _this_task().cancelling())
-            try:
-                return await _awaited(function())
-            finally:
-                if taken.is_cancelled:
-                    self._interrupted.add(name)
+            return await _awaited(function())
 
         if not self._journal.is_saga:
             return await call(), None
@@ -314,7 +305,7 @@ class StepRunner:
                 self._note_error(key)
         except StepError as error:
             journal.leave(error)
-        token = _inside.set(self)
+        token = inside_step.set(self)
         try:
             yield
         except StepFailed as error:
@@ -334,7 +325,7 @@ class StepRunner:
             with self._lock:
                 self._active.pop(key, None)
                 self._lock.notify_all()
-            _inside.reset(token)
+            inside_step.reset(token)
 
     @asynccontextmanager
     async def _ataking(self, name: str, kind: StepKind) -> AsyncGenerator[list[Failure]]:
@@ -414,8 +405,8 @@ class StepRunner:
             if self._active and kinds & WAITS and not self._failures:
                 other, _ = next(iter(self._active))
                 raise StepError(
-                    f"Step {name!r} runs at the same time as step {other!r}, but a wait must run alone. To wait in "
-                    "parallel, use child jobs."
+                    f"Step {name!r} runs at the same time as step {other!r}, but a wait must run alone. Pass all "
+                    "children to one ctx.children, and send different events as values of one signal."
                 )
             if (key := key_of(name, kind)) in self._active or (self._active and kinds & _ALONE):
                 return False
@@ -442,7 +433,7 @@ class StepRunner:
             why = "is used twice. Each step needs its own name, for example f'page:{number}' in a loop."
         elif self._job.transactional:
             why = "is in a job with transactional=True. Remove that option, and use ctx.transaction."
-        elif _inside.get() is self:
+        elif inside_step.get() is self:
             why = "is inside another step. Call it from the handler, or use a child job."
         elif self._app._binding.current() is not None or self._db.in_framework_transaction():
             why = "is inside a transaction, and a rollback wouldn't undo the step. Move it out, or use ctx.transaction."
@@ -539,23 +530,15 @@ class StepRunner:
             for each in self._taken:
                 if not each.is_cancelled:
                     each.task.cancel()
-            is_one_call = not self._journal.taken and not self._running.record.has_steps
-            if is_one_call or isinstance(self._running.context, ProcessContext):  # its steps died with its process
-                self._interrupted.add(interruptions.HANDLER)
         else:
             _raise_interruption(error)
         try:
             await self._until(lambda: not self._taken and not self._active)
-            if self._interrupted and self._running.context.stop_reason is not StopReason.LOST:
-                await self._sql.arun(self._save_interrupted)
         except asyncio.CancelledError as cancellation:
             return await self.aend(None, cancellation)
         _raise_interruption(error)
         await self._sql.arun(partial(self._finish, value, error))
         return self._result(value, error)
-
-    def _save_interrupted(self) -> Operation[None]:
-        yield own(lambda conn: interruptions.save(conn, self._db, self._running.record, self._interrupted))
 
     def _finish(self, value: Any, raised: BaseException | None) -> Operation[None]:
         """Check that the handler may end this way, and save its last failures."""
@@ -574,7 +557,7 @@ class StepRunner:
             yield from journal.save(step)
         if journal.leaving is None and isinstance(error, Exception) and self._is_final(error):
             is_decision = isinstance(error, Dead) or (isinstance(error, StepFailed) and error.is_decision)
-            yield from journal.reopen(_failed_steps(raised), is_decision=is_decision)
+            yield from journal.reopen(_failed_steps(raised), _being_handled(error), is_decision=is_decision)
 
     def _last_rows(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
         """Return the rows for the failures after which the handler has taken no other step."""
@@ -592,6 +575,8 @@ class StepRunner:
         journal, error = self._journal, _deciding(error)
         if journal.leaving is not None:
             error = journal.leaving
+            if isinstance(error, Waits):
+                self._warn_of_enqueue()
             if is_outcome(error):
                 return error
         elif isinstance(error, StepFailed):
@@ -608,6 +593,18 @@ class StepRunner:
         if error is not None:
             raise error
         return value
+
+    def _warn_of_enqueue(self) -> None:
+        enqueued, record = self._running.backend.enqueued_outside_steps, self._running.record
+        if enqueued is None or self._job._was_warned_of_enqueue:
+            return
+        self._job._was_warned_of_enqueue = True
+        log.warning(
+            "%s enqueued %r outside of a step, and now waits. Each wake-up repeats that enqueue, and a key doesn't "
+            "prevent it. Enqueue in a step, as in ctx.transaction(name, lambda: job.enqueue(…).id).",
+            job_label(record.id, record.job, self._db.name),
+            enqueued,
+        )
 
 
 def _codec_of(name: str, function: Callable[..., Any], *, is_async: bool) -> WireType[Any]:
@@ -671,6 +668,12 @@ def _failed_steps(error: BaseException | None) -> list[str]:
         return [name for each in members for name in _failed_steps(each)]
     failure = None if error is None else _first_in(error, StepFailed) or _first_in(error.__cause__, StepFailed)
     return [] if failure is None else [failure.step]
+
+
+def _being_handled(error: BaseException) -> list[str]:
+    """Return the steps whose `StepFailed` the handler was handling when it raised this error."""
+    context = error.__context__
+    return [] if context is None else _failed_steps(context) or _being_handled(context)
 
 
 def _raise_interruption(error: BaseException | None) -> None:

@@ -11,13 +11,14 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from sqlalchemy import select, text
+from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState, LeaseLost, NotFound, StepError
 from rowlock.features.steps.rows import (
     CALLS,
     CHILDREN_ENDED,
+    FATAL,
     IS_CHECKPOINT,
     PUBLISHED,
     ROW_FORMAT,
@@ -66,7 +67,10 @@ def load(conn: Connection, db: SqlContext, id: int) -> Saved:
     readable = {(step.name, step.kind.value) for step in steps.values()}
     for row in rows:
         if (row.name, row.kind) not in readable or row.batch != row.found_batch:
-            raise StepError(f"Saved step {row.name!r} can't be read. Fix its row, or replay the job with --restart.")
+            raise StepError(
+                f"Saved step {row.name!r} can't be read. Fix its row, or replay the job with --restart, which repeats "
+                "every step."
+            )
     return Saved(steps, {row.batch for row in rows if row.batch is not None and row.ended_at is None})
 
 
@@ -135,14 +139,28 @@ def pass_point(conn: Connection, db: SqlContext, record: Claimed, steps: Sequenc
 
 def reopen(conn: Connection, db: SqlContext, record: Claimed, failed: Checkpoint, *, at_once: bool) -> None:
     """Let a replay, or with `at_once` the next attempt, try a failed step again. Raises `LeaseLost`."""
-    change, own = schema.step.update(), _s.job_id == record.id
-    step = own & (_s.name == failed.name) & (_s.kind == failed.kind.value)
-    later = own & (_s.number > failed.number)
     with db.transaction(conn):
         hold(conn, db, record)
-        conn.execute(schema.step.delete().where(step) if at_once else change.where(step).values(status="again"))
-        conn.execute(schema.step.delete().where(later, _s.status == "cancelled"))  # by its `TaskGroup`
-        conn.execute(change.where(later, _s.kind.in_(sorted(WAITS))).values(number=0))  # or a wait would still count
+        _reopen(conn, record.id, failed, at_once=at_once)
+
+
+def _reopen(conn: Connection, id: int, failed: Any, *, at_once: bool) -> None:
+    change, own = schema.step.update(), _s.job_id == id
+    step = own & (_s.name == failed.name) & (_s.kind == str(failed.kind))
+    later = own & (_s.number > failed.number)
+    conn.execute(schema.step.delete().where(step) if at_once else change.where(step).values(status="again"))
+    conn.execute(schema.step.delete().where(later, _s.status == "cancelled"))  # by its `TaskGroup`
+    # The later steps keep their results. But the handler may not come to them again, so none must count as its place.
+    is_place = _s.kind.in_(sorted(WAITS)) | ((_s.kind == StepKind.COMPENSATION.value) & (_s.in_order == 1))
+    conn.execute(change.where(later, is_place).values(number=0, in_order=0))
+    conn.execute(change.where(later).values(in_order=0))
+
+
+def note_fatal(conn: Connection, db: SqlContext, record: Claimed, name: str) -> None:
+    """Note that a step's failure ends the job, and that only a forced replay retries it. Raises `LeaseLost`."""
+    with db.transaction(conn):
+        hold(conn, db, record)
+        save_note(conn, db, record.id, FATAL, name, "null", db.clock.host_now())
 
 
 def publish(conn: Connection, db: SqlContext, record: Claimed, name: str, value: str) -> None:
@@ -251,11 +269,31 @@ def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     _end_waits(conn, db, ids, StepKind.SLEEP)
 
 
-def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
+def fatal_failures(conn: Connection, ids: Sequence[int]) -> Sequence[Any]:
+    """Return the failed steps of these jobs that only a forced replay retries, oldest first."""
+    note, job = schema.step.alias("noted").c, schema.job.c
+    found = select(_s.job_id, _s.name, _s.kind, _s.number).where(
+        note.job_id.in_(ids),
+        note.kind == FATAL,
+        _s.job_id == note.job_id,
+        _s.name == note.name,
+        _s.status == StepStatus.FAILED.value,
+        job.id == note.job_id,
+        func.coalesce(job.compensation, "").not_in([each.value for each in transitions.GIVEN_UP]),
+    )
+    return fetch(conn, found.order_by(_s.number))
+
+
+def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int], *, force: bool) -> None:
     """Let these replayed jobs call the functions again whose failures have ended their attempts.
 
     Failures that were saved as caught only get a mark. The next attempt shows whether the handler really catches them.
     """
+    fatal = fatal_failures(conn, ids)
+    if fatal:
+        conn.execute(schema.step.delete().where(_s.job_id.in_({it.job_id for it in fatal}), _s.kind == FATAL))
+    for failed in fatal if force else ():
+        _reopen(conn, failed.job_id, failed, at_once=False)
     call = _s.kind.in_(sorted(kind.value for kind in CALLS))
     uncaught, caught = _s.status == StepStatus.AGAIN.value, _s.status == StepStatus.FAILED.value
     if found := set(conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), call, uncaught | caught))):

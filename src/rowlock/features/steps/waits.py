@@ -64,9 +64,14 @@ class Waiting:
     def _leave(self, step: Checkpoint, left: timedelta | None = None) -> NoReturn:
         self._journal.leave(Waits(left and min(left, MAX_DELAY), waits_for(step.kind, step.name, step.signal_name)))
 
-    def _span(self, value: object, what: str) -> timedelta:
-        what = f"step {self._name!r}: {what}"
-        return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=StepError)
+    def _checked_end(self, value: object, what: str) -> datetime | timedelta:
+        """Return when a wait ends, or how long it lasts. Raises `StepError`."""
+        try:
+            if isinstance(value, datetime):
+                return instant(value, what=what)
+            return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=StepError)
+        except RowlockError as error:
+            raise StepError(f"step {self._name!r}: {error}") from None
 
     def _until(self, step: Checkpoint, now: datetime, *, is_new: bool) -> Operation[None]:
         """End the attempt, unless the time of this wait is over."""
@@ -84,17 +89,10 @@ class Waiting:
         now: datetime = yield own(partial(database_now, db=self._db))
         is_new = step is None or step.status is not StepStatus.WAITING
         if step is None or is_new:
-            step = journal.new(name, StepKind.SLEEP, StepStatus.WAITING)._replace(until=self._end_of(sleep, now))
+            end = self._checked_end(sleep.until, "the time" if isinstance(sleep.until, datetime) else "the duration")
+            step = journal.new(name, StepKind.SLEEP, StepStatus.WAITING)._replace(until=_time_of(end, now))
         yield from self._until(step, now, is_new=is_new)
         yield from journal.save(step._replace(status=StepStatus.DONE))
-
-    def _end_of(self, sleep: Sleep, now: datetime) -> datetime:
-        if not isinstance(sleep.until, datetime):
-            return now + self._span(sleep.until, "the duration")
-        try:
-            return instant(sleep.until, what="the time")
-        except RowlockError as error:
-            raise StepError(f"step {self._name!r}: {error}") from None
 
     def _signal(self, wait: SignalWait) -> Operation[Any]:
         journal, name, db = self._journal, self._name, self._db
@@ -102,18 +100,21 @@ class Waiting:
             codec = signal_codec(wait.signal)
         except RowlockError as error:
             raise StepError(f"step {name!r}: {error}") from None
-        timeout, signal = self._span(wait.timeout, "timeout"), wait.signal.name
+        timeout, signal = self._checked_end(wait.timeout, "timeout"), wait.signal.name
         saved = yield from journal.find(name, StepKind.SIGNAL)
         if saved is not None and saved.status in _OVER:
             return result_of(saved, codec)
-        deadline = None if saved is None or saved.status is StepStatus.AGAIN else saved.until
+        if saved is None:
+            deadline = timeout if isinstance(timeout, datetime) else None
+        else:  # a replay takes a late signal, or nothing could get the job past a datetime
+            deadline = None if saved.status is StepStatus.AGAIN else saved.until
         found: tuple[sql.Received | None, datetime] = yield own(
             lambda conn: sql.next_signal(conn, db, journal.record.id, signal, deadline)
         )
         received, now = found
         if saved is None or saved.status is StepStatus.AGAIN:
             step = journal.new(name, StepKind.SIGNAL, StepStatus.WAITING)
-            step = step._replace(signal_name=signal, until=now + timeout)
+            step = step._replace(signal_name=signal, until=_time_of(timeout, now))
         else:
             step = saved._replace(signal_name=signal)  # a deploy may have renamed the signal
         if received is None:
@@ -253,6 +254,10 @@ class Waiting:
                     "return type fits it, and replay this job."
                 ) from None
         return results
+
+
+def _time_of(end: datetime | timedelta, now: datetime) -> datetime:
+    return end if isinstance(end, datetime) else now + end
 
 
 def _failures(value: Children, members: Mapping[int, children.Member]) -> dict[int, ChildFailure]:

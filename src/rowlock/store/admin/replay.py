@@ -90,7 +90,7 @@ class Replay(RunAgain):
     def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
         jobs = self.db.dialect.select_jobs("id, state, compensation, error_category, claimed_by", ids)
         rows = fetch(conn, uncached(jobs))
-        refused = {} if self.force else still_running(conn, self.db, rows)
+        refused = {} if self.force and self._restart else still_running(conn, self.db, rows)
         # Only a whole saga can start over. A part of it would build on work that has been undone.
         if self._restart and (undone := [row.id for row in rows if row.compensation in GIVEN_UP]):
             refused |= sagas.continued(conn, self.db, undone) | sagas.unwanted_children(conn, self.db, undone)
@@ -101,9 +101,9 @@ class Replay(RunAgain):
         made = Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
         if made.ids and not dry_run:
             for feature in self.db.features:
-                if self.force:
+                if self.force and self._restart:
                     feature.after_force(conn, self.db, made.ids)
-                feature.after_replay(conn, self.db, made.ids, restart=self._restart)
+                feature.after_replay(conn, self.db, made.ids, restart=self._restart, force=self.force)
         return made
 
 

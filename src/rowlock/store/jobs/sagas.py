@@ -81,7 +81,7 @@ SELECT m.job_id, b.parent, p.id, p.compensation FROM rowlock_batch_job m JOIN ro
  WHERE m.job_id {db.dialect.in_ids(sorted(ids))} AND b.parent IS NOT NULL"""
     rows = fetch(conn, uncached(statement))
     wanted = {row.job_id for row in rows if row.id is not None and row.compensation not in GIVEN_UP}
-    why = "it is a part of job {}, which has given it up. Only that job can start over."
+    why = "it is a part of job {}, which has given it up. Only that job can be restarted, which repeats every step."
     return {row.job_id: why.format(row.parent) for row in rows if row.job_id not in wanted}
 
 

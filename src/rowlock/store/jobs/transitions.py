@@ -33,6 +33,7 @@ _BEFORE_POINT = (None, Compensation.OUTSTANDING)
 _RESUMABLE = (*_BEFORE_POINT, Compensation.PAST_POINT)
 _RUNNABLE = (*_RESUMABLE, Compensation.DROPPED)
 
+_START_OVER = "Restart the whole saga, which repeats every step, or enqueue it again."
 _REFUSALS: dict[str | None, str] = {
     None: "it has no compensations.",
     Compensation.OUTSTANDING: (
@@ -46,8 +47,8 @@ _REFUSALS: dict[str | None, str] = {
         "it has begun its outstanding compensations, so its handler doesn't run again. Replay it if one has failed, or "
         "drop them with force."
     ),
-    Compensation.DONE: "it has been compensated. Restart the whole saga, or enqueue it again.",
-    Compensation.DROPPED: "its work has been given up. Restart the whole saga, or enqueue it again.",
+    Compensation.DONE: f"it has been compensated. {_START_OVER}",
+    Compensation.DROPPED: f"its work has been given up. {_START_OVER}",
 }
 
 

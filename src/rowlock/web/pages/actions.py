@@ -33,6 +33,7 @@ MAX_DRY_RUN = 1_000
 DONE = {
     "replay": "replayed",
     "replay_runnable": "will run",
+    "replay_forced": "replayed",
     "purge": "purged",
     "run_now": "made due",
     "rerun": "enqueued again",
@@ -168,7 +169,11 @@ def change(page: PageContext) -> Response:
 
 def _method(page: PageContext, action: str) -> Callable[..., Any]:
     jobs = page.views.jobs
-    others = {"replay_runnable": partial(jobs.replay, runnable=True), "compensate": jobs.cancel}
+    others = {
+        "replay_runnable": partial(jobs.replay, runnable=True),
+        "replay_forced": partial(jobs.replay, force=True),
+        "compensate": jobs.cancel,
+    }
     return others.get(action) or getattr(jobs, action)
 
 

@@ -128,6 +128,8 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
     actions = actions_for(record.state, phase, record)
     if cannot_run:
         actions = allowed(["compensate", "purge", "replay"], record)
+    if "failed_steps" in why.facts:
+        actions.insert(1, "replay_forced")
     if saved.parents and page.db.run(needed, [id]):
         actions = [each for each in actions if each not in {"cancel", "compensate", "purge"}]
     if CONTINUED_HEADER in headers_of(found.headers):

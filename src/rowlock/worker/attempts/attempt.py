@@ -183,7 +183,7 @@ class Attempt(ContextBackend[HandlerTransaction]):
                     current.set(self)
                     calling_attempt.set(self)
                     if remote is not None:  # the middleware runs in the handler process
-                        value = await self._in_process(remote)
+                        value = await remote(self)
                     elif resources.middleware:
                         value = await middleware.acall(self._ahandle, resources.middleware, self.context())
                     else:
@@ -225,14 +225,6 @@ class Attempt(ContextBackend[HandlerTransaction]):
 
     def _ahandle(self) -> Awaitable[Any]:
         return acall_handler(self, self.spec.handler, *self._arguments)
-
-    async def _in_process(self, remote: Callable[[Attempt], Awaitable[Any]]) -> Any:
-        try:
-            return await remote(self)
-        except asyncio.CancelledError as error:
-            if self.steps is not None:  # opened by `interrupt`
-                await self.steps.aend(None, error)
-            raise
 
     def _begin(self) -> bool:
         """Start the handler's timeout. Return False if the handler must not run."""
@@ -363,11 +355,8 @@ class Attempt(ContextBackend[HandlerTransaction]):
 
     def _ends_at_once(self, end: End) -> bool:
         """Return whether nothing follows this outcome: no retry, no compensation, and no batch's callback or parent."""
-        return not self._is_awaited and all(self.owner.is_final(part, end) for part in self.parts)
-
-    @property
-    def _is_awaited(self) -> bool:
-        return Fact.SAGA in self.facts or batch_id(headers_of(self.record.headers)) is not None
+        is_awaited = Fact.SAGA in self.facts or batch_id(headers_of(self.record.headers)) is not None
+        return not is_awaited and all(self.owner.is_final(part, end) for part in self.parts)
 
     def stop_waiting(self, *, abandoned: bool = False) -> None:
         """Settle the attempt if its handler outlived its grace period, and still runs."""
@@ -386,8 +375,6 @@ class Attempt(ContextBackend[HandlerTransaction]):
             if was_spared and reason is not StopReason.CANCELLED:
                 reports.log_interrupted(self.owner.db, self.record, reason)
             self.task.cancel()
-            if not (self.record.is_row or self.spec.transactional) and self._is_awaited:
-                self.open_steps(self.context())  # they note the interruption, if this is a part of a saga
 
     def _escalate(self, level: StopLevel, reason: StopReason | None = None) -> None:
         with _state_lock:

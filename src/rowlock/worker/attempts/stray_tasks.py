@@ -14,6 +14,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.context import Context
+from rowlock.model.steps import inside_step
 
 if TYPE_CHECKING:
     from rowlock.store.connections.handler_transaction import HandlerTransaction
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 class TaskOwner(Protocol):
     """The part of an attempt that its tasks and log records use."""
+
+    enqueued_outside_steps: str | None
 
     @property
     def ended(self) -> float | None:
@@ -69,6 +72,12 @@ def open_here() -> HandlerTransaction | None:
     """Return the current handler's transaction, or None if the handler isn't transactional or has finished."""
     attempt = current.get()
     return None if attempt is None or attempt.ended is not None else attempt.transaction
+
+
+def note_enqueue(job: str) -> None:
+    """Tell the current attempt, if any, of an enqueue outside of its steps. The next attempt would repeat that."""
+    if (attempt := current.get()) is not None and inside_step.get() is None:
+        attempt.enqueued_outside_steps = job
 
 
 class StrayExit(Exception):  # noqa: N818 - named after SystemExit

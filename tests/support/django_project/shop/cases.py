@@ -93,6 +93,16 @@ class Tasks(TestCase):  # contract: G1
         wrong = finished(tasks.fulfil.enqueue(True), allow_failures=True)
         assert "inside a transaction" in app.jobs.get(int(wrong.id)).error_summary
 
+    def test_an_enqueue_between_steps_is_reported(self):  # contract: U27
+        with self.assertNoLogs("rowlock", "WARNING"):
+            tasks.sell.enqueue(True)
+            drain()
+        with self.assertLogs("rowlock", "WARNING") as logs:
+            tasks.sell.enqueue(False)
+            tasks.asell.enqueue()
+            drain()
+        assert ["ctx.transaction" in each for each in logs.output] == [True, True]
+
     def test_published_values_and_continue_as_new(self):  # contract: U16, U17
         result, by_key = tasks.vote.enqueue(topic="lunch"), tasks.vote.using(key="vote:lunch")
         assert tasks.vote.published(tasks.votes, id=result.id) is None

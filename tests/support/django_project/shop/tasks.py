@@ -205,6 +205,19 @@ def fulfil(in_atomic=False):
     return [*ctx.children("parts", [echo.prepare(1), echo.prepare()]), ctx.wait_signal("ok", approval, timeout="3d")]
 
 
+@task
+def sell(in_step):
+    ctx = rowlock.current_context()
+    ctx.transaction("payout", lambda: echo.enqueue().id) if in_step else echo.enqueue()
+    ctx.sleep("rest", "1d")
+
+
+@task
+async def asell():
+    await echo.aenqueue()
+    await rowlock.current_context().asleep("rest", "1d")
+
+
 votes = rowlock.Published[list[bool]]("votes")
 
 
