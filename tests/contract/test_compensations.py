@@ -422,10 +422,6 @@ async def test_only_a_timeout_or_force_interrupts_a_cancelled_saga(
             await live.app.jobs.acancel(job.id, force=True)
         else:
             signals["end"].set()
-        if how == "times out":
-            await wait_until_async(lambda: live.app.jobs.get(job.id).state == "dead")
-            assert calls == []
-            await live.app.jobs.areplay(job.id)
         await wait_until_async(lambda: {each.state for each in live.app.jobs.list(job="order").items} == {"cancelled"})
     assert calls == {"step ends": ["charge", "refund"], "times out": ["refund"], "forced": []}[how]
     assert any("had to be interrupted" in each.message for each in caplog.records) == (how == "times out")

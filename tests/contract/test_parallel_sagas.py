@@ -100,7 +100,8 @@ def test_the_timeout_ends_a_step_that_outlives_a_failed_one(shop: Shop, how: str
                 group.create_task(step)
 
     shop.t.app.on("dead")(lambda _: shop.note("dead"))
-    assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", "dead"])
+    refund = ["refund"] if how == "group" else []  # a group raises its failure instead of the cancellation
+    assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", *refund, "dead"])
 
 
 def test_the_handler_can_still_cancel_a_branch(shop: Shop) -> None:  # contract: U6

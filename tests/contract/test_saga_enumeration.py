@@ -31,7 +31,7 @@ from support.shop import Shop, only_logic, open_shop
 shop = pytest.fixture(open_shop)
 pytestmark = only_logic
 approval = Signal[None]("approval")
-PARTS = {"readme": 4, "awaiting": 4, "nested": 12, "parallel": 10, "grouped": 12}
+PARTS = {"readme": 5, "awaiting": 5, "nested": 16, "parallel": 10, "grouped": 10}
 """The sagas, and how many test cases share the pairs of each."""
 AT_REST = ["cancel", "cancel by key", "enqueue", "replay"]
 IN_HANDLER = ["unseen cancel", "cancel by key", "enqueue", "replay", "crash", "bug", "shutdown", "timeout"]

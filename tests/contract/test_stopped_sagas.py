@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -175,7 +176,7 @@ def test_nothing_runs_beside_an_abandoned_handler(shop: Shop) -> None:  # contra
     shop.execute("UPDATE rowlock_job SET error_category = 'abandoned'")
     worker = str(jobs.get(id).claimed_by)
     db.run(workers.write_alive, worker, "1", {})
-    for action in (jobs.cancel, jobs.replay):
+    for action in (jobs.cancel, jobs.replay, partial(jobs.replay, force=True)):
         with pytest.raises(InvalidState):
             action(id)
         assert action(state="dead").count == 0

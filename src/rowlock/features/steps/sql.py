@@ -288,18 +288,17 @@ def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int], *, for
     """Let these replayed jobs call the functions again whose failures have ended their attempts.
 
     Failures that were saved as caught only get a mark. The next attempt shows whether the handler really catches them.
+    With `force`, those that have ended the job count as uncaught.
     """
-    fatal = fatal_failures(conn, ids)
-    if fatal:
-        conn.execute(schema.step.delete().where(_s.job_id.in_({it.job_id for it in fatal}), _s.kind == FATAL))
-    for failed in fatal if force else ():
-        _reopen(conn, failed.job_id, failed, at_once=False)
     call = _s.kind.in_(sorted(kind.value for kind in CALLS))
     uncaught, caught = _s.status == StepStatus.AGAIN.value, _s.status == StepStatus.FAILED.value
-    if found := set(conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), call, uncaught | caught))):
-        these = _s.job_id.in_(found) & call
-        conn.execute(schema.step.delete().where(these, uncaught))
-        conn.execute(schema.step.update().where(these, caught).values(until=database_now(conn, db)))
+    if not (found := sorted(set(conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), call & uncaught | caught))))):
+        return
+    these = _s.job_id.in_(found)
+    for failed in fatal_failures(conn, found) if force else ():
+        _reopen(conn, failed.job_id, failed, at_once=False)
+    conn.execute(schema.step.delete().where(these, call & uncaught | (_s.kind == FATAL)))
+    conn.execute(schema.step.update().where(these, call, caught).values(until=database_now(conn, db)))
 
 
 def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
