@@ -71,8 +71,8 @@ def test_a_task_group_lets_the_charge_finish(shop: Shop, why: str, place: str) -
         await ctx.astep("backorder", shop.note, "backorder")
 
     assert run_saga(shop, body) == {"cancel": "cancelled", "caught": "succeeded"}.get(why, "dead")
-    # An error outside of a step interrupts the charge, so the refund waits for a person.
-    assert shop.calls[1:] == {"branch": [], "caught": ["charged", "backorder"]}.get(why, ["charged", "refund"])
+    # An error outside of a step interrupts the charge.
+    assert shop.calls[1:] == {"branch": ["refund"], "caught": ["charged", "backorder"]}.get(why, ["charged", "refund"])
 
 
 @pytest.mark.parametrize("how", ["group", "gather"])
@@ -100,7 +100,8 @@ def test_the_timeout_ends_a_step_that_outlives_a_failed_one(shop: Shop, how: str
                 group.create_task(step)
 
     shop.t.app.on("dead")(lambda _: shop.note("dead"))
-    assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", "dead"])
+    refund = ["refund"] if how == "group" else []  # a group raises its failure instead of the cancellation
+    assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", *refund, "dead"])
 
 
 def test_the_handler_can_still_cancel_a_branch(shop: Shop) -> None:  # contract: U6
