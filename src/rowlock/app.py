@@ -60,6 +60,7 @@ from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store import migrations
+from rowlock.store.connections import late_enqueues
 from rowlock.store.connections.caller import (
     Async,
     Binding,
@@ -71,7 +72,7 @@ from rowlock.store.connections.caller import (
     sync_connection,
 )
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import GET_CALLER, Operation
+from rowlock.store.connections.operation import GET_CALLER, Operation, Step
 from rowlock.store.connections.registry import Databases, configured, current_schema, of_call
 from rowlock.store.connections.targets import Target, UrlObject
 from rowlock.store.connections.tenant_database import tenant_name
@@ -573,6 +574,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         results = yield from enqueue(db, requests, caller)
         for job, of_job in results.items():
             self._enqueued(db, job, requests[job], of_job)
+        if caller is not None and late_enqueues.follows_commit(caller):
+            created = [job.name for job, of_job in results.items() if any(each.created for each in of_job)]
+            yield Step(lambda conn: late_enqueues.expect_commit(conn, db, created))
         remaining = {job: iter(of_job) for job, of_job in results.items()}
         return [next(remaining[call.job]) for call in calls]
 
@@ -636,10 +640,6 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def _hosted(self) -> AbstractContextManager[None]:
         """Return the context in which another library's worker runs. An integration overrides this."""
-        return nullcontext()
-
-    def _step_guard(self) -> AbstractContextManager[None]:
-        """Return a context that refuses writes beside a step's transaction. An integration overrides this."""
         return nullcontext()
 
     def _names_of(self, name: str) -> Sequence[str]:

@@ -111,7 +111,7 @@ class LeaseLost(RowlockError):
 
 
 class TransactionMisuse(RowlockError):
-    """A handler used a transaction that it doesn't have, or ended its transaction itself.
+    """A handler used a transaction that it doesn't have, ended it itself, or left changes unsaved in another session.
 
     Also raised when a call can't join the caller's transaction.
     """

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from io import BytesIO
 from string import punctuation
@@ -12,13 +13,13 @@ from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
 from flask import Flask, current_app, has_app_context
-from sqlalchemy import Connection, event
-from sqlalchemy.orm import ORMExecuteState
+from sqlalchemy import event
+from sqlalchemy.exc import SQLAlchemyError
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 from werkzeug.wrappers import Request
 
 from rowlock.app import App
-from rowlock.errors import DeclarationError, StepError
+from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
@@ -33,13 +34,15 @@ from rowlock.worker.lifespan import Opener
 if TYPE_CHECKING:
     from flask_sqlalchemy import SQLAlchemy
 
+    from rowlock.store.connections.handler_transaction import HandlerTransaction
+
 
 class Rowlock(App):
     """An `App` for Flask. Create it once at the top of a module, and call `init_app` in your factory.
 
     Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own. In a sync
     job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success. It
-    can't write in a workflow's `ctx.transaction`, so use `ctx.session()` there.
+    isn't part of a workflow's `ctx.transaction`, so use `ctx.session()` there.
 
     Args:
         app: The Flask application, if you have no factory.
@@ -131,19 +134,16 @@ class Rowlock(App):
                 yield state
 
     @contextmanager
-    def _app_context(self, _ctx: Context) -> Generator[None]:
+    def _app_context(self, ctx: Context) -> Generator[None]:
         app, transaction = self._per_app.current(), open_here()
         db = app.extensions.get("sqlalchemy")
         with app.app_context():
+            # Another URL may have another user or other settings. So its session stays apart, and is only watched.
             if db is None or transaction is None or transaction.aconnection or transaction.db.url != db.engine.url:
                 yield
             else:
-                with _session_in(db, transaction.sync):
+                with _session_in(db, transaction, ctx.job):
                     yield
-
-    def _step_guard(self) -> AbstractContextManager[None]:
-        db = current_app.extensions.get("sqlalchemy") if has_app_context() else None
-        return nullcontext() if db is None else _read_only(db.session())
 
 
 def as_wsgi(dashboard: Callable[..., Any]) -> Callable[..., Iterable[bytes]]:
@@ -190,17 +190,46 @@ def _well_formed(environ: dict[str, Any], max_bytes: int) -> dict[str, Any]:
 
 
 @contextmanager
-def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
+def _session_in(db: SQLAlchemy, transaction: HandlerTransaction, job: str) -> Generator[None]:
     """Let `db.session` work on the job's connection. Its commits and rollbacks only end savepoints."""
     session: Any = db.session()
     engine, get_bind = db.engine, session.get_bind
+    joins_at_savepoint, has_undone_joins = transaction.joins, False
 
     def bind(*args: Any, **kwargs: Any) -> Any:
         found = get_bind(*args, **kwargs)
-        return connection if found is engine else found
+        return transaction.sync if found is engine else found
+
+    def close() -> None:
+        if session.is_active and isinstance(sys.exception(), Outcome | None):
+            session.flush()
+            session.expunge_all()  # first, or the commit would expire the objects
+            session.commit()
+        else:
+            session.rollback()
+            session.expunge_all()
+
+    def on_savepoint(*_: object) -> None:
+        nonlocal joins_at_savepoint
+        joins_at_savepoint = transaction.joins
+
+    def on_rollback(_: object) -> None:
+        nonlocal has_undone_joins
+        has_undone_joins |= transaction.joins > joins_at_savepoint
+
+    def commit() -> None:
+        session.commit()
+        if has_undone_joins:
+            transaction.db.warn_once(
+                "Job %r rolled db.session back, which also undid an enqueue or another change of jobs. To keep that, "
+                "commit db.session after it. To undo it on purpose, pass db.session to it.",
+                job,
+            )
 
     session.get_bind = bind  # Flask-SQLAlchemy ignores `Session.bind`
-    session.join_transaction_mode = "create_savepoint"
+    session.close, session.join_transaction_mode = close, "create_savepoint"
+    event.listen(session, "after_begin", on_savepoint)
+    event.listen(session, "after_rollback", on_rollback)
     try:
         yield
     except (Retry, Snooze):  # don't commit: the worker rolls back anyway, and a failing commit would hide the outcome
@@ -208,44 +237,14 @@ def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
     except Outcome as outcome:
         # Skip the commit if the handler raised `Dead` after a failed flush, which has already rolled back.
         if session.is_active or not isinstance(outcome, Dead):
-            session.commit()
+            commit()
         raise
-    session.commit()
-
-
-@contextmanager
-def _read_only(session: Any) -> Generator[None]:
-    """Refuse writes through `db.session` during a step's transaction, because they would be lost or repeated.
-
-    The session can't join as in a transactional job. It may have a transaction and loaded objects from before the step.
-    """
-    error = StepError(
-        "Flask's db.session isn't part of ctx.transaction, so it can only run ORM queries there. Use ctx.session() "
-        "for changes, enqueues and other SQL. To commit db.session yourself, use ctx.step."
-    )
-    earlier, has_tried = session.new | session.dirty | session.deleted, False
-
-    def refuse(*_args: object, **_kwargs: object) -> None:
-        nonlocal has_tried
-        has_tried = True  # the step's function may catch the error
-        raise error
-
-    def refuse_unless_select(statement: ORMExecuteState) -> None:
-        if not statement.is_select:
-            refuse()
-
-    event.listen(session, "before_flush", refuse)
-    event.listen(session, "do_orm_execute", refuse_unless_select)
-    session.connection = refuse  # `using(db.session)` writes through it
-    try:
-        with session.no_autoflush:
-            yield
+    else:
+        commit()
     finally:
-        del session.connection
-        event.remove(session, "before_flush", refuse)
-        event.remove(session, "do_orm_execute", refuse_unless_select)
-    if has_tried or (session.new | session.dirty | session.deleted) - earlier:
-        raise error
+        del session.close
+        with suppress(SQLAlchemyError):  # a lost connection mustn't hide the handler's exception
+            session.rollback()  # or Flask's teardown would report the jobs of a failed attempt as lost
 
 
 class _DatabasesPerApp(Databases):

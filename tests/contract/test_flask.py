@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -142,47 +141,12 @@ def test_the_session_of_a_transactional_job_commits_with_it(
         assert sorted(db.session.scalars(sa.select(Note.id))) == [2, 12]
 
 
-def add_and_hide_errors() -> None:
-    with suppress(Exception):
-        db.session.add(Note(id=1))
-        db.session.commit()
-    db.session.rollback()
-
-
-WRITES = {
-    "add": lambda: db.session.add(Note(id=1)),
-    "caught": add_and_hide_errors,
-    "edit": lambda: setattr(db.session.get_one(Note, 0), "id", 1),
-    "delete": lambda: db.session.delete(db.session.get_one(Note, 0)),
-    "query": lambda: Note.query.delete(),  # noqa: PLW0108 - `query` needs an application context
-    "enqueue": lambda: current_app.extensions["rowlock"].declared_jobs["order"].using(db.session).enqueue().id,
-    "text": lambda: db.session.execute(sa.text("DELETE FROM note")).rowcount,
-}
-
-
-@pytest.mark.databases("sqlite", reason="U4: the session refuses before it sends anything")
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("how", WRITES)
-def test_a_steps_transaction_refuses_writes_of_the_session(  # contract: U4
-    site: Site, database: Database, how: str, is_async: bool
-) -> None:
-    def order(ctx: Context) -> None:
-        ctx.transaction("write", WRITES[how])
-
-    async def aorder(ctx: Context) -> None:
-        await ctx.atransaction("write", asyncio.to_thread, WRITES[how])
-
-    job = site.jobs.job(name="order")(aorder if is_async else order)
-    found, notes = run_beside_a_note(site, database, job)
-    assert (found.state, found.error_class, found.attempt, notes) == ("dead", "rowlock.errors.StepError", 1, [0])
-
-
 def test_the_session_reads_in_a_steps_transaction_and_writes_after_it(site: Site, database: Database) -> None:
     # contract: U4
     @site.jobs.job
     def order(ctx: Context) -> None:
-        db.session.add(Note(id=2))
         ctx.transaction("write", lambda: ctx.session().add(Note(id=Note.query.count())))
+        db.session.add(Note(id=2))
         ctx.step("commit", db.session.commit)
 
     found, notes = run_beside_a_note(site, database, order)

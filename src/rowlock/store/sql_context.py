@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import shlex
 import weakref
+from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
+from functools import cached_property
 from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -70,6 +73,8 @@ class SqlContext:
         """Whether this process has written a cancel request in a caller's transaction."""
         self.unreadable_rows: set[str] = set()
         """The unreadable rows that this process has logged."""
+        self.discarded: Counter[str] = Counter()
+        """How often each job was enqueued after its session's last commit, and lost. Tenants count in `main`."""
         self.saves_schemas = True
         """Whether to write payload schemas. False in a test's transaction, where the INSERT would block other tests."""
         self.save_schemas_after = 0.0
@@ -105,6 +110,16 @@ class SqlContext:
     def command_hint(self, *words: object) -> str:
         """Return a command for this database, in backticks."""
         return f"`{self.program} {shlex.join([*map(str, words), *self.database_option])}`"
+
+    @cached_property
+    def _warned(self) -> set[tuple[str, str]]:
+        return set() if self.main is None else self.main._warned  # noqa: SLF001 - the same class
+
+    def warn_once(self, message: str, job: str) -> None:
+        """Log a warning about a job, unless this process has done so. `message` has a `%r` for the job's name."""
+        if (message, job) not in self._warned:
+            self._warned.add((message, job))
+            logging.getLogger("rowlock").warning(message, job)
 
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""

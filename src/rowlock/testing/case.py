@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
@@ -29,6 +30,7 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
 from rowlock.store.admin import records
 from rowlock.store.admin.records import JobRecord
+from rowlock.store.connections import late_enqueues
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.registry import in_current_schema, pick
@@ -100,6 +102,7 @@ class TestApp:
         self._failures: list[Failure] = []
         self._looked_at = 0
         """The number of failures that the test has read through `failures`."""
+        self._discarded: list[Counter[str]] = []
         self._allow_failures = allow_failures
         self._leases = leases
         self._given = connection if connection is not None else engine
@@ -122,6 +125,7 @@ class TestApp:
                 routing.names_of(self.app), self._given, Clock(self._clock.now), ending, self.app.settings
             )
             self._open = routing.OpenCase(self.app, databases, self, lambda: None if self._draining else self)
+            self._discarded = [db.discarded for db in databases.values()]
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
             self._ending = ending.pop_all()
@@ -286,7 +290,8 @@ class TestApp:
     def check_failures(self, error: BaseException | None = None) -> None:
         """Raise an AssertionError if a handler failed and the test didn't read `failures`. Called on exit.
 
-        If the test has already raised `error`, log the failures instead, as they may be the cause.
+        If the test has already raised `error`, log the failures instead, as they may be the cause. A job that was
+        enqueued after its session's last commit, and so was lost, always fails the test.
         """
         __tracebackhide__ = True
         new = [] if self._allow_failures else self._failures[self._looked_at :]
@@ -296,6 +301,11 @@ class TestApp:
             if error is None:
                 raise AssertionError(said) from new[0].exception
             logging.getLogger("rowlock").error("%s", said)
+        lost = [late_enqueues.message(name) for counts in self._discarded for name in counts]
+        for counts in self._discarded:
+            counts.clear()
+        if lost and error is None:
+            raise AssertionError("\n".join(lost))
 
     def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedJob]:
         """Return all enqueued calls of the declared `job`, oldest first. Each has its `arguments` and its `record`.

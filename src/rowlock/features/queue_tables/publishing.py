@@ -8,6 +8,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError
 from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.store.connections.late_enqueues import expect_commit
 from rowlock.worker.application import AppView
 
 
@@ -18,5 +19,6 @@ def wake_subscription(app: AppView, subscription: Subscription[Any], conn: Conne
     except RowlockError:  # the insert needs no configured database, and workers also poll
         return
     if db is not None:
+        expect_commit(conn, db, [subscription.name])
         db.dialect.enqueue.notify(conn, db, subscription.name)
         db.wakeups.wake({subscription.name})

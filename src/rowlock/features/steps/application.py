@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
@@ -14,14 +13,12 @@ from rowlock.worker.monitoring.events import Events
 
 
 class StepsApp(AppView, Protocol):
-    """The members of `App` with which children are enqueued, signals are sent, and transactions are guarded."""
+    """The members of `App` with which children are enqueued and signals are sent."""
 
     @property
     def _events(self) -> Events: ...
 
     def _database_of(self, call: Call) -> Database: ...
-
-    def _step_guard(self) -> AbstractContextManager[None]: ...
 
     def _enqueued(
         self, db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], results: list[Enqueued]

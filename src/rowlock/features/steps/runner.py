@@ -60,6 +60,7 @@ from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.operation import Operation
 from rowlock.worker.attempts.running_job import Fact, RunningJob
+from rowlock.worker.attempts.side_writes import watching
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
 
@@ -199,9 +200,9 @@ class StepRunner:
                     with ExitStack() as stack:
                         begin = partial(self._running.handlers.open, None, self._running.record.timeout_ms / 1000)
                         transaction = self._sql.retrying(lambda: stack.enter_context(begin()))
-                        with self._calling(step, transaction), self._app._step_guard():
+                        with self._calling(step, transaction), watching(self._db, self._job.name, transaction) as watch:
                             value = _unless_outcome(function(*args, **kwargs))
-                            transaction.finish()
+                            watch.finish()
                         step = self._with_result(step, codec, value)
                         self._commit(transaction, step)
                 except _NotCommitted as failed:
@@ -228,9 +229,9 @@ class StepRunner:
                         transaction = await self._sql.aretrying(lambda: stack.enter_async_context(begin()))
                         conn = transaction.aconnection
                         assert conn is not None
-                        with self._calling(step, transaction), self._app._step_guard():
+                        with self._calling(step, transaction), watching(self._db, self._job.name, transaction) as watch:
                             value = _unless_outcome(await _awaited(function(*args, **kwargs)))
-                            await cancellable(conn.run_sync(lambda _: transaction.finish()))
+                            await cancellable(conn.run_sync(lambda _: watch.finish()))
                         step = done = self._with_result(step, codec, value)
                         await self._sql.finish(cancellable(conn.run_sync(lambda _: self._commit(transaction, done))))
                 except _NotCommitted as failed:

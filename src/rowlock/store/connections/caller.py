@@ -121,6 +121,7 @@ class Binding:
                 f"{handler.db.name!r}, so they can't commit together. Pass detached=True to commit it at once, even if "
                 "the handler later fails."
             )
+        handler.joins += 1
         return handler.aconnection or handler.sync
 
 

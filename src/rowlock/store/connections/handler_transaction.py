@@ -6,10 +6,10 @@ thread or task calls them sequentially.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import ceil
-from types import TracebackType
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 
 from sqlalchemy.engine import Connection
@@ -51,6 +51,8 @@ class HandlerTransaction:
     has_session_locks = False
     in_doubt = False
     """Whether the commit of a settlement was sent, and its outcome is unknown."""
+    joins = 0
+    """The number of writes, such as enqueues, that have joined the transaction without being given a connection."""
 
     def __init__(
         self,
@@ -215,7 +217,7 @@ class HandlerTransaction:
 
         Raises `TransactionMisuse`, any error from the flush, and database errors after an outage or a conflict.
         """
-        session = self._orm_session()
+        session = self.orm_session
         if session is not None:
             session.flush()
         try:
@@ -307,7 +309,7 @@ class HandlerTransaction:
         """Mark the transaction as ended without sending any SQL. The caller must close the connection."""
         self._raw = None
         self._is_ending = self._ended = True
-        session = self._orm_session()
+        session = self.orm_session
         if session is not None:
             session.expunge_all()
 
@@ -337,7 +339,9 @@ class HandlerTransaction:
         except Exception:  # noqa: BLE001 - the transaction has ended already
             self.sync.invalidate()
 
-    def _orm_session(self) -> Session | None:
+    @property
+    def orm_session(self) -> Session | None:
+        """The session behind `ctx.session()` or `ctx.asession()`, if the handler has asked for it."""
         return self._session if self._asession is None else self._asession.sync_session
 
     # --- what a handler must not do -------------------------------------------------------------------------
@@ -386,19 +390,20 @@ class _Session(Session):
         with owner.flushing():
             super().flush(objects)
 
-    def __exit__(
-        self, type_: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        """Flush at the end of `with ctx.session() as session:`, because closing alone would drop what was added."""
-        if type_ is None:
-            self.flush()
-        super().__exit__(type_, value, traceback)
+    def close(self) -> None:
+        """Keep the changes that closing would drop. A flush could hide an exception, so then leave them to `finish`."""
+        if sys.exception() is None:
+            if self.is_active:
+                self.flush()
+            super().close()
+
+    reset = close
 
 
 class _AsyncSession(AsyncSession):
-    async def __aexit__(
-        self, type_: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if type_ is None:
-            await self.flush()
-        await super().__aexit__(type_, value, traceback)
+    async def close(self) -> None:
+        if sys.exception() is None:  # the sync session runs in a greenlet, which doesn't see the exception
+            await super().close()
+
+    async def __aexit__(self, type_: object, value: object, traceback: object) -> None:
+        await self.close()  # not in a task of its own, which wouldn't see it either

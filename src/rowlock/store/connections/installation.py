@@ -7,16 +7,18 @@ database, and one can reach a different database later.
 from __future__ import annotations
 
 import weakref
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import URL, Connection, Engine
 
 from rowlock.errors import NotMigrated, WrongDatabase
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects import dialect_for
 from rowlock.store.driver_errors import address
+from rowlock.store.qualify import qualifying
 
 SEEN = "rowlock_installation"
 TRUSTED = "rowlock_trusted"
@@ -57,6 +59,26 @@ def require(conn: Connection, db: Database) -> None:
         raise _wrong_database_error(conn, db)
 
 
+def leads_to(db: Database, engine: Engine) -> bool:
+    """Return whether an application's engine is known to point to `db`. Another URL costs one connection, once."""
+    if engine.url == db.url and db.url.database:
+        return True
+    known = db.per_process(_known_engines)
+    with suppress(Exception), ExitStack() as stack:  # Rowlock doesn't support its database, or it can't connect
+        if engine not in known and _same_kind(engine, db):
+            db.installation = db.installation or db.run(migrations.verify)
+            # The application's pool may be exhausted, and an error on one of its connections could end a transaction.
+            pool = engine.pool.recreate()
+            stack.callback(pool.dispose)
+            with Connection(engine, pool.connect()) as conn, qualifying(conn, db):
+                known[engine] = _has_same_id(conn, db)
+    return known.get(engine, False)
+
+
+def _known_engines(_db: Database) -> weakref.WeakKeyDictionary[Engine, bool]:
+    return weakref.WeakKeyDictionary()
+
+
 def _has_same_id(conn: Connection, db: Database) -> bool:
     try:
         return _installation(conn, db) == db.installation
@@ -79,7 +101,7 @@ def _installation(conn: Connection, db: Database) -> str:
     return installation
 
 
-def _same_kind(conn: Connection, db: Database) -> bool:
+def _same_kind(conn: Connection | Engine, db: Database) -> bool:
     kinds = type(dialect_for(conn.engine.url)), type(db.dialect)
     return issubclass(*kinds) or issubclass(*reversed(kinds))  # mysql:// also works for MariaDB
 

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    contextmanager,
+    suppress,
+)
 from typing import Protocol
 
 from rowlock.errors import MissingDriver
@@ -22,6 +29,7 @@ from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.attempt import Attempt
+from rowlock.worker.attempts.side_writes import Watch, watching
 from rowlock.worker.attempts.states import AttemptState, Trigger
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
@@ -52,6 +60,7 @@ class Transactions(Protocol):
 class TransactionalRun:
     """One run of a transactional handler. Its methods don't raise."""
 
+    _watch: Watch
     _settled: Sequence[Settlement] | None = None
     """The settlements that were committed together with the handler's work."""
     _disconnect: BaseException | None = None
@@ -73,7 +82,7 @@ class TransactionalRun:
             with ExitStack() as stack:
                 with sockets.within(self._transactions.health.timeout_s):
                     transaction = stack.enter_context(self._transactions.open(attempt))
-                self._join(transaction)
+                stack.enter_context(self._joined(transaction))
                 attempt.in_thread(self._fail)
                 if settlements := self._committed_with():
                     for _ in self._settle(transaction, settlements):
@@ -91,8 +100,9 @@ class TransactionalRun:
         """Run an async handler in the current task."""
         attempt, timeout_s = self._attempt, self._transactions.health.timeout_s
         try:
-            async with self._transactions.aopen(attempt, timeout_s) as transaction:
-                self._join(transaction)
+            async with AsyncExitStack() as stack:
+                transaction = await stack.enter_async_context(self._transactions.aopen(attempt, timeout_s))
+                stack.enter_context(self._joined(transaction))
                 try:
                     await attempt.arun(fail=self._fail)
                 except BaseException:
@@ -126,11 +136,14 @@ class TransactionalRun:
             self._attempt.close_committed(self._settled)
             self._attempt.leave()
 
-    def _join(self, transaction: HandlerTransaction) -> None:
+    @contextmanager
+    def _joined(self, transaction: HandlerTransaction) -> Generator[None]:
         """Share the transaction with the handler and all records, so that losing any claim can abort it."""
         self._transactions.health.worked()
         for each in self._with_parts:
             each.transaction = transaction
+        with watching(self._attempt.owner.db, self._attempt.spec.name, transaction) as self._watch:
+            yield
 
     async def _judge_disconnect(self) -> None:
         """Count the attempt if only its own connection was lost. An outage also ends the worker's other ones."""
@@ -175,7 +188,7 @@ class TransactionalRun:
         attempt = self._attempt
         try:
             fault_points.hit("settling")
-            transaction.finish()
+            self._watch.finish()
         except asyncio.CancelledError:  # timed out, so the connection must be discarded
             raise
         except BaseException as error:  # noqa: BLE001 - a flush or a constraint that fails is the handler's failure

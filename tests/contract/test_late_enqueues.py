@@ -1,0 +1,206 @@
+"""A job that is enqueued after its session's last commit is reported, and nothing else is (E12)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import flask
+import pytest
+import sqlalchemy as sa
+from celery import Celery
+from fastapi import Depends, FastAPI, HTTPException
+from fastapi.responses import JSONResponse
+from fastapi.testclient import TestClient
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from rowlock import App
+from rowlock.celery import attach
+from rowlock.testing import TestApp
+from support.databases import Database
+
+ANY_DATABASE = pytest.mark.databases("sqlite", reason="the database plays no part")
+db = SQLAlchemy()
+
+
+class Order(db.Model):
+    __tablename__ = "late_order"
+    id = db.Column(db.Integer, primary_key=True)
+
+
+@pytest.fixture
+def losses(caplog: pytest.LogCaptureFixture, app: App, engine: sa.Engine) -> Callable[[], int]:
+    """Return how many errors have named the job `ping` since the last call."""
+    Order.metadata.create_all(engine)
+
+    def count() -> int:
+        errors = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
+        caplog.clear()
+        return sum("ping' was lost" in each for each in errors)
+
+    return count
+
+
+def test_only_commit_enqueue_close_is_reported(app: App, ping: Any, engine: sa.Engine, losses: Any) -> None:
+    # contract: E12
+    def bound(session: Any) -> None:
+        with app.bind(session):
+            ping.enqueue()
+
+    def batch(session: Any) -> None:
+        with app.batch(then=ping.using(), connection=session) as new:
+            ping.using(batch=new).enqueue()
+
+    def undone(session: Any) -> None:
+        savepoint = session.begin_nested()
+        ping.using(session).enqueue()
+        savepoint.rollback()
+
+    ping.using(key="taken").enqueue()
+    calls = {
+        "enqueue": lambda session: ping.using(session).enqueue(),
+        "bound": bound,
+        "batch": batch,
+        "undone": undone,
+        "duplicate": lambda session: ping.using(session, key="taken").enqueue(),
+        "cancel": lambda session: app.jobs.cancel(job=ping.name, key="nobody", connection=session),
+        "read": lambda session: session.scalar(sa.select(1)),
+        "flush": lambda session: (session.add(Order()), session.flush()),
+        "savepoint": lambda session: session.begin_nested().commit(),
+        "commit_connection": lambda session: session.connection().commit(),
+    }
+    lost = ["commit enqueue", "flush commit read bound", "commit batch", "commit enqueue commit enqueue"]
+    quiet = [
+        *("enqueue", "flush enqueue", "savepoint enqueue", "commit close enqueue", "commit flush enqueue"),
+        *(f"commit enqueue {end}" for end in ("commit", "rollback", "flush", "commit_connection")),
+        *(f"commit {nothing}" for nothing in ("undone", "duplicate", "cancel")),
+    ]
+    found = {}
+    for program in lost + quiet:
+        for session in Session(engine), scoped_session(sessionmaker(engine)):
+            for call in program.split():
+                calls[call](session) if call in calls else getattr(session, call)()
+            session.close()
+        found[program] = losses()
+    assert found == dict.fromkeys(lost, 2) | dict.fromkeys(quiet, 0)
+
+
+def test_a_job_that_exists_is_not_reported(app: App, ping: Any, engine: sa.Engine, losses: Any) -> None:
+    # contract: E12
+    with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        session.commit()
+        ping.using(session).enqueue()
+    with engine.begin() as conn, Session(conn) as session:
+        session.commit()
+        ping.using(session).enqueue()
+    assert (len(app.jobs.list().items), losses()) == (2, 0)
+
+
+@pytest.mark.databases("postgresql", reason="the recipe needs real savepoints")
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_session_in_a_tests_savepoint(ping: Any, engine: sa.Engine, losses: Any, commits: bool) -> None:
+    # contract: E12
+    with engine.connect() as conn, conn.begin() as outer:
+        with Session(conn, join_transaction_mode="create_savepoint") as session:
+            session.commit()
+            ping.using(session).enqueue()
+            if commits:
+                session.commit()
+        outer.rollback()
+    assert losses() == (not commits)
+
+
+@ANY_DATABASE
+def test_requests_that_are_refused_on_purpose_are_not_reported(
+    ping: Any, database: Database, engine: sa.Engine, losses: Any
+) -> None:
+    # contract: E12
+    api, site = FastAPI(), flask.Flask("site")
+    site.config["SQLALCHEMY_DATABASE_URI"] = database.sync_url
+    db.init_app(site)
+
+    def get_session() -> Iterator[Session]:
+        with closing(Session(engine)) as session:
+            yield session
+
+    async def get_async_session() -> AsyncIterator[AsyncSession]:
+        async with AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool)) as session:
+            yield session
+
+    def save(session: Any, how: str) -> Any:
+        session.add(Order())
+        return session.commit() if how == "late" else session.flush()
+
+    def respond(how: str) -> JSONResponse:
+        if how == "raises":
+            raise HTTPException(403)
+        return JSONResponse({}, 409 if how == "returns" else 200)
+
+    @api.get("/sync/{how}")
+    def view(how: str, session: Any = Depends(get_session)) -> Any:  # noqa: B008
+        save(session, how)
+        ping.using(session).enqueue()
+        return respond(how)
+
+    @api.get("/async/{how}")
+    async def aview(how: str, session: Any = Depends(get_async_session)) -> Any:  # noqa: B008
+        await save(session, how)
+        await ping.using(session).aenqueue()
+        return respond(how)
+
+    @site.get("/flask/<how>")
+    def page(how: str) -> Any:
+        save(db.session, how)
+        ping.using(db.session).enqueue()
+        return flask.abort(403) if how == "raises" else ("", 409 if how == "returns" else 200)
+
+    for path, client in ("sync", TestClient(api)), ("async", TestClient(api)), ("flask", site.test_client()):
+        found = [(client.get(f"/{path}/{how}").status_code, losses()) for how in ("late", "raises", "returns")]
+        assert found == [(200, 1), (403, 0), (409, 0)], path
+    with site.app_context():
+        db.engine.dispose()
+
+
+@ANY_DATABASE
+def test_celerys_delay_is_reported(app: App, engine: sa.Engine, losses: Any) -> None:  # contract: E12
+    with Celery("shop", set_as_current=False) as celery:
+        attach(celery, app)
+
+        @celery.task(name="shop.ping", shared=False)
+        def task() -> None: ...
+
+        with Session(engine) as session, app.bind(session):
+            session.commit()
+            task.delay()
+    assert losses() == 1
+
+
+@ANY_DATABASE
+def test_the_log_is_not_flooded(ping: Any, engine: sa.Engine, losses: Any) -> None:  # contract: E12
+    for _ in range(101):
+        with Session(engine) as session:
+            session.commit()
+            ping.using(session).enqueue()
+    assert losses() == 11
+
+
+def test_the_kit_fails_only_the_test_that_has_lost_a_job() -> None:  # contract: E12, X1
+    app = App("sqlite:///unused.db", max_attempts=1, timeout=5)
+
+    @app.job(name="welcome")
+    def welcome() -> None: ...
+
+    def sign_up(*, commits: bool) -> None:
+        with TestApp(app, allow_failures=True) as t, Session(t.engine()) as session:
+            session.commit()
+            welcome.using(session).enqueue()
+            if commits:
+                session.commit()
+
+    with pytest.raises(AssertionError, match="'welcome' was lost"):
+        sign_up(commits=False)
+    sign_up(commits=True)

@@ -1,0 +1,460 @@
+"""Each way to write in a handler's transaction happens once, or is reported, or is listed in the guide (L9)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+import sqlmodel
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from rowlock import Context, Drop, QueueTable
+from rowlock.errors import TransactionMisuse
+from rowlock.flask import Rowlock
+from support.databases import Database, SQLite
+from support.django_site import Site
+from support.waiting import BOUND, wait_until
+
+pytestmark = pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="on SQLite, no other connection can write during the transaction"
+)
+KINDS = pytest.mark.parametrize("kind", ["job", "step"])
+GUIDE = Path(__file__).parents[2] / "docs/guides/write-jobs/transactions.md"
+
+# What became of a write: the job's state, the number of rows, and the number of warnings.
+ONCE = "succeeded", 1, 0
+QUIET = "succeeded", 0, 0
+FAILS = "TransactionMisuse", 0, 0
+FAILS_AND_WARNS = "TransactionMisuse", 0, 1
+REPEATS_AND_WARNS = "succeeded", 2, 1
+DISCARDS_AND_WARNS = "succeeded", 0, 1
+REPEATS_UNSEEN = "succeeded", 2, 0
+
+db = SQLAlchemy()
+
+
+class Entry(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+    job = db.Column(db.String(80))
+
+
+class Row(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+
+
+class Shop:
+    """A Flask application whose jobs each write an entry with their name. Their first attempt crashes after that."""
+
+    def __init__(self, database: Database, caplog: pytest.LogCaptureFixture, **config: object) -> None:
+        self.database, self.caplog = database, caplog
+        self.site = Flask("shop")
+        self.site.config.update(SQLALCHEMY_DATABASE_URI=database.sync_url, **config)
+        db.init_app(self.site)
+        self.app = Rowlock(self.site, max_attempts=2, timeout=60, settings={"job": {"poll_ms": 10, "retry_base_ms": 1}})
+        with self.site.app_context():
+            db.create_all()
+            self.engine = db.engine
+        self.other = self.app.job(name="other", queue="other")(nothing)
+        self.opened: list[Any] = []
+
+    def session(self, kind: Callable[..., Any] = Session, bind: object = None) -> Any:
+        self.opened.append(session := kind(bind or self.engine))
+        return session
+
+    def declare(self, kind: str, name: str, write: Any, before: Callable[[], object] | None = None) -> None:
+        def attempt(ctx: Context) -> None:
+            write(ctx)
+            if ctx.attempt == 1:
+                raise ConnectionError
+
+        async def aattempt(ctx: Context) -> None:
+            await write(ctx)
+            if ctx.attempt == 1:
+                raise ConnectionError
+
+        def steps(ctx: Context) -> None:
+            _loaded = before and before()
+            ctx.transaction("write", attempt, ctx)
+
+        async def asteps(ctx: Context) -> None:
+            await ctx.atransaction("write", aattempt, ctx)
+
+        handlers = {"job": (attempt, aattempt), "step": (steps, asteps)}[kind]
+        self.app.job(name=name, transactional=kind == "job")(handlers[asyncio.iscoroutinefunction(write)])
+
+    def run(self) -> dict[str, tuple[str, int, int]]:
+        """Run each job to its end, one after the other, and return what became of its write."""
+        ids = {name: job.enqueue().id for name, job in self.app.declared_jobs.items() if job is not self.other}
+        assert self.app.run_burst(queues=["default"])
+        while self.app.jobs.list(state="pending", queue="default").items:
+            self.app.run_burst(queues=["default"])
+        return {name: self.verdict(name, id) for name, id in ids.items()}
+
+    def verdict(self, name: str, id: int) -> tuple[str, int, int]:
+        with self.engine.connect() as conn:
+            rows = conn.scalar(sa.select(sa.func.count()).where(Entry.job == name))
+        record = self.app.jobs.get(id)
+        warnings = [each for each in self.caplog.records if (each.levelno, each.args) == (logging.WARNING, (name,))]
+        return record.error_class.split(".")[-1] if record.state == "dead" else record.state, rows, len(warnings)
+
+    def close(self) -> None:
+        for session in self.opened:
+            session.close()
+        self.app.close()
+        self.engine.dispose()
+
+
+def nothing() -> None: ...
+
+
+@pytest.fixture
+def shop(migrated_database: Database, caplog: pytest.LogCaptureFixture) -> Iterator[Shop]:
+    with closing(Shop(migrated_database, caplog)) as made:
+        yield made
+
+
+def insert(ctx: Context) -> sa.Insert:
+    return sa.insert(Entry).values(job=ctx.job)
+
+
+def write(get_session: Callable[[Context], Any], ending: str, ctx: Context) -> None:
+    session = get_session(ctx)
+    session.add(Entry(job=ctx.job))
+    for call in ending.split():
+        if call == "with":
+            with session() if isinstance(session, scoped_session) else session:
+                pass
+        else:
+            getattr(session, call)()
+
+
+async def awrite(get_session: Callable[[Context], Any], ending: str, ctx: Context) -> None:
+    session = get_session(ctx)
+    session.add(Entry(job=ctx.job))
+    for call in ending.split():
+        if call == "with":
+            async with session() if isinstance(session, async_scoped_session) else session:
+                pass
+        else:
+            await getattr(session, call)()
+
+
+# The calls that follow `session.add(…)`, and the result for the handler's own session and for any other.
+ENDINGS = {
+    "": (ONCE, FAILS),
+    "close": (ONCE, FAILS),
+    "with": (ONCE, FAILS),
+    "flush close": (ONCE, FAILS_AND_WARNS),
+    "commit": (FAILS, REPEATS_AND_WARNS),
+    "commit close": (FAILS, REPEATS_AND_WARNS),
+    "commit with": (FAILS, REPEATS_AND_WARNS),
+}
+
+
+@pytest.mark.rest
+@KINDS
+def test_the_table_of_sessions(shop: Shop, kind: str) -> None:  # contract: L9, U4
+    engine = create_async_engine(shop.database.async_url, poolclass=sa.NullPool)
+    sessions = {
+        "ctx.session()": (write, Context.session),
+        "ctx.asession()": (awrite, Context.asession),
+        "own": (write, lambda _: shop.session()),
+        "scoped": (write, lambda _: shop.session(lambda bind: scoped_session(sessionmaker(bind)))),
+        "SQLModel": (write, lambda _: shop.session(sqlmodel.Session)),
+        "async": (awrite, lambda _: AsyncSession(engine)),
+        "async scoped": (awrite, lambda _: async_scoped_session(async_sessionmaker(engine), asyncio.current_task)),
+        "db.session": (write, lambda _: db.session),
+    }
+    expected = {}
+    for spelling, (function, get_session) in sessions.items():
+        for ending, (own, other) in ENDINGS.items():
+            shop.declare(kind, name := f"{spelling}: add {ending}".strip(), partial(function, get_session, ending))
+            is_joined = (spelling, kind) == ("db.session", "job")
+            expected[name] = ONCE if is_joined else own if spelling.startswith("ctx.") else other
+    assert shop.run() == expected
+
+
+@pytest.mark.rest
+@KINDS
+def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> None:  # noqa: C901 - a table
+    # contract: L9, U4
+    respelled = sa.create_engine(shop.database.sync_url.update_query_dict({"connect_timeout": "9"}), pool_size=1)
+    elsewhere = sa.create_engine(SQLite(tmp_path / "other.db").sync_url)
+    Entry.metadata.create_all(elsewhere)
+    autocommit = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
+    expected = {}
+
+    def case(verdict: object, *arguments: Any) -> Callable[[Any], None]:
+        def declare(function: Any) -> None:
+            name = " ".join([function.__name__, *map(str, arguments)])
+            expected[name] = verdict
+            shop.declare(kind, name, partial(function, *arguments))
+
+        return declare
+
+    def nested_context(ending: str, ctx: Context) -> None:
+        with shop.site.app_context():
+            write(lambda _: db.session, ending, ctx)
+
+    def other_url(ending: str, ctx: Context) -> None:
+        write(lambda _: shop.session(bind=respelled), ending, ctx)
+
+    def other_database(ending: str, ctx: Context) -> None:
+        write(lambda _: shop.session(bind=elsewhere), ending, ctx)
+
+    for function in nested_context, other_url:
+        case(FAILS, "")(function)
+        case(REPEATS_AND_WARNS, "commit")(function)
+    case(QUIET, "")(other_database)
+    case(QUIET, "commit")(other_database)
+
+    def statement(how: str, ending: str, ctx: Context) -> None:
+        with Session(shop.engine) as session:
+            if how == "bulk":
+                session.bulk_insert_mappings(Entry, [{"job": ctx.job}])
+            elif how == "text":
+                session.execute(sa.text("/* why */ insert into entry (job) values (:job)"), {"job": ctx.job})
+            else:
+                shop.other.using(session).enqueue()
+            getattr(session, ending)()
+
+    for how in "bulk", "text":
+        case(REPEATS_AND_WARNS, how, "commit")(statement)
+    for how in "bulk", "text", "enqueue":
+        case(FAILS_AND_WARNS, how, "close")(statement)
+    case(DISCARDS_AND_WARNS, "text", "rollback")(statement)
+
+    @case(ONCE)
+    def closed_while_handling_an_error(ctx: Context) -> None:
+        with suppress(KeyError), ctx.session() as session:
+            session.add(Entry(job=ctx.job))
+            raise KeyError
+
+    @case(ONCE)
+    def own_session_on_the_handlers_connection(ctx: Context) -> None:
+        write(lambda _: sqlmodel.Session(ctx.connection), "commit close", ctx)
+
+    @case(FAILS)
+    def unflushed_on_the_handlers_connection(ctx: Context) -> None:
+        write(lambda _: sqlmodel.Session(ctx.connection), "", ctx)
+
+    @case(ONCE)
+    def moved_to_the_handlers_session(ctx: Context) -> None:
+        with Session(shop.engine) as session:
+            session.add(entry := Entry(job=ctx.job))
+        ctx.session().add(entry)
+
+    @case(QUIET)
+    def rolled_back(ctx: Context) -> None:
+        write(lambda _: shop.session(), "rollback", ctx)
+
+    @case(DISCARDS_AND_WARNS)
+    def given_up_after_an_error(ctx: Context) -> None:
+        with suppress(KeyError), Session(shop.engine) as session:
+            session.execute(insert(ctx))
+            raise KeyError
+
+    @case(DISCARDS_AND_WARNS)
+    def update_of_no_row(_: Context) -> None:
+        with Session(shop.engine) as session:
+            session.execute(sa.update(Entry).where(Entry.id == -1).values(job=""))
+
+    @case(DISCARDS_AND_WARNS)
+    def temporary_table(_: Context) -> None:
+        with Session(shop.engine) as session:
+            session.execute(sa.text("CREATE TEMPORARY TABLE IF NOT EXISTS wanted (id int)"))
+            session.execute(sa.text("INSERT INTO wanted VALUES (1)"))
+
+    @case(REPEATS_AND_WARNS)
+    def autocommit_session(ctx: Context) -> None:
+        write(lambda _: Session(autocommit), "flush close", ctx)
+
+    @case(QUIET)
+    def reading_session(_: Context) -> None:
+        with Session(shop.engine) as session:
+            session.execute(sa.select(Entry).where(Entry.id == -1).with_for_update())
+
+    @case(QUIET)
+    def detached_writes(ctx: Context) -> None:
+        ctx.progress(1, 2)
+        shop.app.jobs.cancel(shop.other.using(detached=True).enqueue().id, detached=True)
+
+    def unseen(what: str, ctx: Context) -> None:
+        assert what in GUIDE.read_text().partition("Rowlock can't see")[2]
+        if what == "Core connection":  # as a log handler, an audit or a token refresh would write
+            with shop.engine.begin() as conn:
+                conn.execute(insert(ctx))
+        elif what == "plain driver":
+            with closing(shop.engine.raw_connection()) as raw:
+                raw.cursor().execute("INSERT INTO entry (job) VALUES (%s)", [ctx.job])
+                raw.commit()
+        else:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(write, lambda _: shop.session(), "commit", ctx).result()
+
+    for what in "Core connection", "plain driver", "thread":
+        case(REPEATS_UNSEEN, what)(unseen)
+    try:
+        assert shop.run() == expected
+    finally:
+        for session in shop.opened:
+            session.close()
+        respelled.dispose()
+        elsewhere.dispose()
+
+
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+def test_djangos_orm_joins_only_djangos_application(database: Database, tmp_path: Path) -> None:  # contract: L9
+    assert "Django's ORM" in GUIDE.read_text().partition("Rowlock can't see")[2]
+    program = f"""
+        from rowlock import App, Context
+        plain = App({database.url!r})
+
+        def write(ctx: Context):
+            Note.objects.create(text=ctx.job)
+            if ctx.attempt == 1:
+                raise ConnectionError
+
+        def step(ctx: Context):
+            ctx.transaction("write", write, ctx)
+
+        for name, each in ("django", app), ("plain", plain):
+            options = dict(max_attempts=2, timeout=60, queue=name, backoff=0.001)
+            ids = [
+                each.job(name=name + " job", transactional=True, **options)(write).enqueue().id,
+                each.job(name=name + " step", **options)(step).enqueue().id,
+            ]
+            with each.worker_thread(queues=[name]):
+                wait_until(lambda: all(each.jobs.get(id).state == "succeeded" for id in ids))
+        assert sorted(texts()) == ["django job", "django step", *["plain job"] * 2, *["plain step"] * 2], texts()
+    """
+    Site(tmp_path, database.url).run(program, migrate=True)
+
+
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+def test_a_step_answers_only_for_its_own_changes(shop: Shop) -> None:  # contract: L9, U4
+    loaded = threading.local()
+    with shop.engine.begin() as conn:
+        conn.execute(sa.insert(Entry).values(id=-1, job="old"))
+
+    def load() -> None:
+        loaded.entry = db.session.get_one(Entry, -1)
+
+    def change() -> None:
+        load()
+        loaded.entry.job = "earlier"
+
+    cases = {
+        "changed before": (change, lambda _: None, QUIET),
+        "flushed by a query": (change, lambda _: Entry.query.count(), DISCARDS_AND_WARNS),
+        "changed again": (change, lambda _: setattr(loaded.entry, "job", "again"), FAILS),
+        "changed": (load, lambda _: setattr(loaded.entry, "job", "new"), FAILS),
+        "set to its value": (load, lambda _: setattr(loaded.entry, "job", "old"), QUIET),
+        "deleted": (load, lambda _: db.session.delete(loaded.entry), FAILS),
+        "enqueued": (load, lambda _: shop.other.using(db.session).enqueue(), FAILS_AND_WARNS),
+    }
+    for name, (before, function, _) in cases.items():
+        shop.declare("step", name, function, before)
+    assert shop.run() == {name: verdict for name, (_, _, verdict) in cases.items()}
+
+
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+def test_flasks_session_with_another_url_is_reported(
+    migrated_database: Database, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: L9
+    with closing(Shop(migrated_database, caplog, ROWLOCK_DATABASE_URL=migrated_database.url)) as shop:
+        shop.declare("job", "add", partial(write, lambda _: db.session, ""))
+        shop.declare("job", "commit", partial(write, lambda _: db.session, "commit"))
+        assert shop.run() == {"add": FAILS_AND_WARNS, "commit": REPEATS_AND_WARNS}
+
+
+@pytest.mark.databases("sqlite", "postgresql", reason="savepoints are the same on MySQL")
+def test_flasks_session_loses_no_enqueue_in_silence(shop: Shop) -> None:  # contract: L9
+    def handler(calls: str, ctx: Context) -> None:
+        db.session.add(entry := Entry(job=ctx.job))
+        db.session.flush()
+        shop.other.using(key=ctx.job).enqueue()
+        for call in calls.split():
+            getattr(db.session, call)()
+        assert calls != "close" or entry.job == ctx.job
+
+    def closed_by(error: type[Exception], ctx: Context) -> None:
+        with suppress(error), closing(db.session):
+            db.session.add(Entry(job=ctx.job))
+            raise error
+
+    for calls in "close", "remove", "rollback", "commit rollback":
+        shop.declare("job", calls, partial(handler, calls))
+    for error in KeyError, Drop:
+        shop.declare("job", error.__name__, partial(closed_by, error))
+    kept = {"close": ONCE, "remove": ONCE, "commit rollback": ONCE}
+    assert shop.run() == {**kept, "rollback": DISCARDS_AND_WARNS, "KeyError": QUIET, "Drop": ONCE}
+    assert {each.key for each in shop.app.jobs.list(job="other").items} == set(kept)
+
+
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_job_is_not_blamed_for_its_neighbours(shop: Shop, is_shared: bool) -> None:  # contract: L9
+    shared, has_read, has_changed = shop.session(), asyncio.Event(), asyncio.Event()
+
+    @shop.app.job(name="reader", transactional=True, max_attempts=1)
+    async def reader() -> None:
+        shared.scalar(sa.select(1))
+        has_read.set()
+        await has_changed.wait()
+        shared.scalar(sa.select(Entry))
+
+    id = (await reader.aenqueue()).id
+    ended = asyncio.Event()
+    shop.app.on("settled")(lambda _: ended.set())
+    async with shop.app.worker(), asyncio.timeout(BOUND):
+        await has_read.wait()
+        session = shared if is_shared else shop.session()  # as a request does, beside an embedded worker
+        session.add(Entry(job="request"))
+        session.flush()
+        session.add(Entry(job="request"))
+        has_changed.set()
+        await ended.wait()
+    assert shop.verdict("reader", id) == (DISCARDS_AND_WARNS if is_shared else QUIET)  # its query has flushed
+    assert "expunge_all" not in vars(shared)
+
+
+@pytest.mark.databases("sqlite", reason="only SQLite has one writer")
+def test_on_sqlite_the_warning_explains_the_lock_timeout(shop: Shop) -> None:  # contract: L9
+    impatient = sa.create_engine(shop.database.sync_url.update_query_dict({"timeout": "0"}), poolclass=sa.NullPool)
+    shop.declare("job", "commit", partial(write, lambda _: shop.session(bind=impatient), "commit"))
+    shop.declare("job", "add", partial(write, lambda _: shop.session(bind=impatient), ""))
+    assert shop.run() == {"commit": ("OperationalError", 0, 1), "add": FAILS}
+
+
+@pytest.mark.databases("postgresql", reason="a row lock needs a server, and the kind plays no part")
+def test_a_queue_table_follows_both_rules(shop: Shop) -> None:  # contract: L9, E12
+    endings = ["", "commit"]
+
+    @shop.app.subscribe(QueueTable(Row, id="id"), name="rows", timeout=60, transactional=True)
+    def consume(row: Row, ctx: Context) -> None:
+        write(lambda _: shop.session(), endings.pop(0), ctx)
+
+    failures = []
+    shop.app.on_failure(lambda error, _: failures.append(type(error)))
+    with Session(shop.engine) as session:
+        consume.insert(connection=session)
+        session.commit()
+        consume.insert(connection=session)
+    assert [each.levelno for each in shop.caplog.records if "'rows' was lost" in each.getMessage()] == [logging.ERROR]
+    with shop.app.worker_thread():
+        wait_until(lambda: any(each.args == ("rows",) for each in shop.caplog.records))
+    assert failures == [TransactionMisuse]
