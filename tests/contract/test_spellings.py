@@ -15,12 +15,13 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 import sqlmodel
+from celery import Celery
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from rowlock import Context, Drop, QueueTable
+from rowlock import App, Context, Drop, QueueTable
 from rowlock.errors import TransactionMisuse
 from rowlock.flask import Rowlock
 from support.databases import Database, SQLite
@@ -243,6 +244,19 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
             raise KeyError
 
     @case(ONCE)
+    async def async_closed_while_handling_an_error(ctx: Context) -> None:
+        with suppress(KeyError):
+            async with ctx.asession() as session:
+                session.add(entry := Entry(id="a flush would hide the KeyError", job=ctx.job))
+                raise KeyError
+        entry.id = None
+
+    @case(DISCARDS_AND_WARNS)
+    def celerys_result_backend(_: Context) -> None:
+        url = shop.database.sync_url.render_as_string(hide_password=False)
+        Celery(backend=f"db+{url}", set_as_current=False).backend.store_result("task", 1, "SUCCESS")
+
+    @case(ONCE)
     def own_session_on_the_handlers_connection(ctx: Context) -> None:
         write(lambda _: sqlmodel.Session(ctx.connection), "commit close", ctx)
 
@@ -440,11 +454,23 @@ def test_on_sqlite_the_warning_explains_the_lock_timeout(shop: Shop) -> None:  #
     assert shop.run() == {"commit": ("OperationalError", 0, 1), "add": FAILS}
 
 
+@pytest.mark.databases("sqlite", reason="a second file is the cheapest second installation")
+def test_a_database_with_the_same_name_is_another_one(shop: Shop, tmp_path: Path) -> None:  # contract: L9
+    (tmp_path / "second").mkdir()
+    second = sa.create_engine(f"sqlite:///{tmp_path}/second/test.db", poolclass=sa.NullPool)
+    Entry.metadata.create_all(second)
+    with closing(App(second)) as app:
+        app.migrate()
+    for ending in "flush close", "commit":
+        shop.declare("job", ending, partial(write, lambda _: shop.session(bind=second), ending))
+    assert shop.run() == {"flush close": QUIET, "commit": QUIET}
+
+
 @pytest.mark.databases("postgresql", reason="a row lock needs a server, and the kind plays no part")
 def test_a_queue_table_follows_both_rules(shop: Shop) -> None:  # contract: L9, E12
     endings = ["", "commit"]
 
-    @shop.app.subscribe(QueueTable(Row, id="id"), name="rows", timeout=60, transactional=True)
+    @shop.app.subscribe(QueueTable(Row, id="id"), timeout=60, transactional=True)
     def consume(row: Row, ctx: Context) -> None:
         write(lambda _: shop.session(), endings.pop(0), ctx)
 
@@ -454,7 +480,7 @@ def test_a_queue_table_follows_both_rules(shop: Shop) -> None:  # contract: L9, 
         consume.insert(connection=session)
         session.commit()
         consume.insert(connection=session)
-    assert [each.levelno for each in shop.caplog.records if "'rows' was lost" in each.getMessage()] == [logging.ERROR]
+    assert [each.levelno for each in shop.caplog.records if "'row' was lost" in each.getMessage()] == [logging.ERROR]
     with shop.app.worker_thread():
-        wait_until(lambda: any(each.args == ("rows",) for each in shop.caplog.records))
+        wait_until(lambda: any(each.args == ("row",) for each in shop.caplog.records))
     assert failures == [TransactionMisuse]
