@@ -728,7 +728,7 @@ def test_a_late_revoke_neither_stops_a_task_nor_overwrites_its_result(shop: Shop
     with shop.worker():
         assert started.wait(BOUND)
         with monkeypatch.context() as patch:  # the job starts just after `revoke` has found it
-            patch.setattr("rowlock.celery.revocations.Revocations.records", lambda *_, **__: [waiting])
+            patch.setattr("rowlock.celery.revocations.unfinished_jobs", lambda *_, **__: [waiting])
             result.revoke()
         release.set()
         shop.idle()

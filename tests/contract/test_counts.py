@@ -79,7 +79,7 @@ def test_each_state_is_paginated_in_order(
 
 
 def _oldest(conn: Any, db: Any, state: State, after: int, limit: int) -> list[int]:
-    return by_state.oldest(conn, db, state, [], after=after, limit=limit)
+    return by_state.oldest(conn, db, [state], [], after=after, limit=limit)
 
 
 def test_few_ended_records_are_counted(app: App, table: JobTable) -> None:  # contract: O1

@@ -180,3 +180,15 @@ def test_hand_edited_rows_break_no_query(app: App, table: JobTable, engine: sa.E
     assert app.jobs.get(id_).fingerprint == ""
     assert app.jobs.payload(id_) == b""
     assert sum(count.count for count in app.jobs.counts()) == 2
+
+
+@pytest.mark.databases("sqlite", reason="O1: only the messages are the subject")
+def test_a_read_in_a_transaction_says_that_the_job_may_not_be_committed(app: App, engine: sa.Engine) -> None:
+    # contract: O1
+    export = app.declare("export", max_attempts=1, timeout=5)
+    with engine.begin() as conn, app.bind(conn):
+        id = export.enqueue().id
+        for read in (app.jobs.get, app.jobs.payload, app.jobs.explain, app.steps.get, app.batches.get):
+            with pytest.raises(NotFound, match="may not be committed yet"):
+                read(id)
+    assert app.jobs.get(id).state == "pending"

@@ -494,7 +494,7 @@ MUTANTS: list[Mutant] = [
                 " and backend.get_state(task_id) in (states.PENDING, states.RETRY)",
                 "",
             ),
-            ("revoke stops a task that has just started", "revocations.py", "state=record.state, ", ""),
+            ("revoke stops a task that has just started", "revocations.py", "state=state, ", ""),
         )
     ),
     Mutant(

@@ -11,9 +11,11 @@ with Blocker(database) as blocker:
 
 from __future__ import annotations
 
+import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager
 from typing import Self, TypeVar
 
 import sqlalchemy as sa
@@ -95,6 +97,37 @@ def wait_for_waiters(database: Database, count: int = 1, timeout: float = BOUND)
         timeout,
         lambda: f"{count} waiting sessions; there are: {database.sessions()}",
     )
+
+
+def each_gap() -> Iterator[Callable[[Callable[[], object]], AbstractContextManager[None]]]:
+    """Yield a round for each statement that a block sends. In round n, a rival runs just before statement n.
+
+    for racing in each_gap():
+        with racing(lambda: move(id)):
+            cancel(id)
+    """
+    sent = 0
+
+    @contextmanager
+    def racing(rival: Callable[[], object]) -> Iterator[None]:
+        def before(*_: object) -> None:
+            nonlocal sent
+            sent += 1
+            if sent == number:
+                rival()
+
+        sa.event.listen(sa.Engine, "before_cursor_execute", before)
+        try:
+            yield
+        finally:
+            sa.event.remove(sa.Engine, "before_cursor_execute", before)
+
+    for number in itertools.count(1):
+        sent = 0
+        yield racing
+        if sent < number:
+            assert number > 1, "the block has sent no statement"
+            return
 
 
 def in_background(function: Callable[[], T]) -> Future[T]:

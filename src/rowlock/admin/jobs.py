@@ -80,7 +80,7 @@ class StoredJobs:
 
     The methods that change jobs take one job by its `id`, or all that match every given filter, oldest
     first. They join your transaction as an enqueue does. Without one, they commit after every 200 jobs. An id can also
-    be a string of digits, such as that of a Django task's result.
+    be a string of digits, such as that of a Django task's result. The methods that read see only committed jobs.
     """
 
     def __init__(self, app: AppView) -> None:

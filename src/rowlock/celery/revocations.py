@@ -66,12 +66,13 @@ class Revocations:
         for task_id in map(str, task_ids):
             if self._cancel_uncommitted(task_id):
                 continue
-            if not self._cancel(task_id, State.PENDING):
+            if not (cancelled := self._cancel_pending(task_id)):
                 # The task may still be sent, as a retry or as a later part of a chain.
                 self._mark_unless_started(task_id, self._remember(task_id))
-                self._cancel(task_id, State.PENDING)
-            if signal is not None:
-                self._cancel(task_id, State.RUNNING, signal)
+                cancelled = self._cancel_pending(task_id)
+            for record in unfinished_jobs(self.jobs.app, task_id) if signal is not None else ():
+                if record.id not in cancelled:  # until the caller commits, those still seem to be pending
+                    self._cancel_job(record, task_id, signal)
 
     def revoke_stamps(self, stamps: Mapping[str, Any], *, signal: str | int | None) -> None:
         """Revoke the tasks with any of these stamped headers. A worker drops a waiting one when it is due."""
@@ -141,18 +142,18 @@ class Revocations:
         self.declare()[1].enqueue(job.id)
         return True
 
-    def _cancel(self, task_id: str, state: State, signal: str | int | None = None) -> bool:
-        found = unfinished_jobs(self.jobs.app, task_id)
-        cancelled = [self._cancel_job(each, task_id, signal) for each in found if each.state is state]
-        return any(cancelled)
+    def _cancel_pending(self, task_id: str) -> list[int]:
+        pending = [each for each in unfinished_jobs(self.jobs.app, task_id) if each.state is State.PENDING]
+        return [each.id for each in pending if self._cancel_job(each, task_id, None)]
 
     def _cancel_job(self, record: JobRecord, task_id: str, signal: str | int | None) -> bool:
         announce = self.declare()[1].using(detached=self._publisher.is_detached())
         if signal is not None:  # first, because the worker reads it when it sees the cancel
             announce.using(key=str(record.id), delay=1).enqueue(record.id, signal)
-        # With the state in the filter, a job that has started meanwhile isn't stopped.
+        # The job may have moved meanwhile. A signal stops it in any state, and a plain revoke only before its start.
+        state = State.PENDING if signal is None else None
         if not self.jobs.app.jobs.cancel(
-            ids=[record.id], state=record.state, detached=self._publisher.is_detached(), by="celery"
+            ids=[record.id], state=state, detached=self._publisher.is_detached(), by="celery"
         ).count:
             return False
         if signal is None:

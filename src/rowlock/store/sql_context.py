@@ -279,6 +279,16 @@ def now_in_sql(db: SqlContext) -> TextClause:
     return text(db.dialect.callers_now(db)).bindparams(**db.now_params())
 
 
+def begin_writing(conn: Connection, db: SqlContext) -> None:
+    """Take SQLite's write lock in a caller's transaction, because it has no row locks.
+
+    sqlite3 sends BEGIN only before the first write. Until then, others can change what the caller has read, and
+    releasing a savepoint would commit.
+    """
+    if db.dialect.one_writer:
+        conn.exec_driver_sql("UPDATE rowlock_job SET id = id WHERE 0 = 1")
+
+
 @contextmanager
 def savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
     """Keep the open transaction usable if a statement of the block fails."""

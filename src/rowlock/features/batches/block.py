@@ -19,7 +19,6 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import ConnectionTypeError
 from rowlock.features.batches import callbacks
-from rowlock.features.batches import sql as batches
 from rowlock.features.batches.sql import EnqueuedCallback
 from rowlock.model.batches import Batch
 from rowlock.model.intact import intact
@@ -30,6 +29,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.driver.interrupts import cancellable, guarding
 from rowlock.store.connections.operation import GET_CALLER, Operation, Step
 from rowlock.store.payload_schemas import save_for_enqueue
+from rowlock.store.sql_context import begin_writing
 
 WHO = "app.batch"
 
@@ -149,7 +149,7 @@ def _require_transaction(db: Database) -> Operation[None]:
             f"{WHO}: the connection is in autocommit mode, but a batch needs one transaction. Turn autocommit off, or "
             "don't pass a connection."
         )
-    yield Step(lambda conn: batches.before_savepoint(conn, db))
+    yield Step(lambda conn: begin_writing(conn, db))
 
 
 def _begin(db: Database, then: Call) -> Operation[Batch]:

@@ -28,7 +28,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import JobSet
 from rowlock.store.jobs.sagas import holds_up_parent
 from rowlock.store.row_format import RowFormat
-from rowlock.store.sql_context import SqlContext, now_in_sql
+from rowlock.store.sql_context import SqlContext, begin_writing, now_in_sql
 from rowlock.store.types import one_of, uncached
 
 PAGE = 100
@@ -120,21 +120,11 @@ def begin(conn: Connection, db: SqlContext, job: str, callback: str) -> int:
     return int(key[0])
 
 
-def before_savepoint(conn: Connection, db: SqlContext) -> None:
-    """Make the driver begin the caller's transaction.
-
-    sqlite3 sends BEGIN only before the first write. Without BEGIN, releasing a savepoint would commit.
-    """
-    if db.dialect.one_writer:
-        conn.exec_driver_sql("UPDATE rowlock_batch SET id = id WHERE 0 = 1")
-
-
 def keep_open(conn: Connection, db: SqlContext, batches: Iterable[int]) -> None:
     """Lock these batches so that they can't end during this transaction. Raises InvalidState if a batch has ended."""
     c = schema.batch.c
     for id in sorted(batches):
-        if db.dialect.one_writer:  # sqlite3 begins a transaction only at a write, so run a no-op UPDATE
-            conn.execute(schema.batch.update().where(c.id == id).values(waits_for=c.waits_for))
+        begin_writing(conn, db)
         row = conn.execute(select(c.ended_at).where(c.id == id).with_for_update(read=True)).first()
         if row is None:
             raise NotFound(
@@ -349,7 +339,10 @@ def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
     """Return one batch. Raises NotFound."""
     row = conn.execute(select(schema.batch).where(schema.batch.c.id == id)).first()
     if row is None:
-        raise NotFound(f"No batch has the id {id} in database {db.name!r}. Batches are deleted 7 days after they end.")
+        raise NotFound(
+            f"No batch has the id {id} in database {db.name!r}. It may not be committed yet. Batches are deleted 7 "
+            "days after they end."
+        )
     how = dict.fromkeys((*ENDED, PURGED, *NOT_ENDED), 0)
     waits_for = None
     if row.ended_at is None:

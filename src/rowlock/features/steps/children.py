@@ -151,9 +151,9 @@ def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, st
     member, dialect = schema.batch_job.c, db.dialect
     ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
-        # Read the requests first. A child that is no longer running afterwards is then among the failed ones.
+        # Read the requests first. A child that is neither pending nor running afterwards is then among the failed ones.
         asked = sorted(cancel_requested(conn, db, part))
-        if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.RUNNING))):
+        if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.PENDING, State.RUNNING))):
             raise StillCancelling
         failed = dialect.select_jobs(f"id, job, state, compensation, {dialect.quoted('key')}", part, *states)
         failed += f" AND NOT {IS_CLOSED}"

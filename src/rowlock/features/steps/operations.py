@@ -222,7 +222,7 @@ class _Reader:
     def poll(self, conn: Connection, db: Database) -> Any:
         """Return a row with the job's `state` and the stored `value`. Raises `NotFound`."""
         job, wanted, step = self._job, self._key_or_id, schema.step.c
-        id = wanted if isinstance(wanted, int) else _newest(conn, db, job, wanted)
+        id = wanted if isinstance(wanted, int) else in_snapshot(_newest)(conn, db, job, wanted)
         value = select(step.value).where(step.job_id == id, step.name == self._name, step.kind == PUBLISHED)
         found = select(_c.job, _c.state, value.scalar_subquery().label("value")).where(_c.id == id)
         row = conn.execute(found).first() if 0 < id <= MAX_ID else None
@@ -251,7 +251,10 @@ class _Reader:
 
 
 def _newest(conn: Connection, db: Database, job: Job[Any, Any], key: str) -> int:
-    """Return the id of the job that holds this key, or else of the newest one, or else 0."""
+    """Return the id of the job that holds this key, or else of the newest one, or else 0.
+
+    Call this in a snapshot, because a job that is replayed between the statements would be in none of them.
+    """
     if active := db.dialect.enqueue.find_active(conn, job._names, [key]):
         return max(each.id for each in active)
     succeeded = db.dialect.enqueue.find_recent(conn, db, job._names, [key], whole_ms(5 * MAX_DELAY))

@@ -222,9 +222,8 @@ def _batch(
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
-    written = yield from atomically(
-        change.db, lambda conn: _write(conn, change, filter, held, entry, audit, dry_run=dry_run)
-    )
+    write = partial(_write, change=change, filter=filter, held=held, entry=entry, audit=audit, dry_run=dry_run)
+    written: _Written = (yield Step(write)) if dry_run else (yield from atomically(change.db, write))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
         yield Step(lambda conn: forget(conn, change.db, late))
     return written
@@ -259,6 +258,13 @@ def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequen
         return set(ids)
     found = select(column("id", BigInteger)).select_from(uncached(f"rowlock_job {db.dialect.index_hints.by_id}"))
     return set(conn.execute(found.where(uncached(f"id {db.dialect.in_ids(ids)}"), *wanted)).scalars())
+
+
+def key_holders(conn: Connection, db: SqlContext, filter: Filter) -> list[int]:
+    """Return the matching jobs that hold the filter's key: pending and running ones, and dead or blocked sagas."""
+    key = filter.values["key"]
+    ids = db.dialect.enqueue.find_between(conn, key, f"{key}\x01")  # no key has a NUL, so no other is in this range
+    return sorted(still_matching(conn, db, filter, [id for id in ids if filter.ids is None or id in filter.ids]))
 
 
 def audit_context_of(filter: Filter) -> dict[str, object]:
@@ -304,17 +310,12 @@ def oldest_page(
 ) -> IdPage:
     """Return a page of matching ids above `after`, oldest first. `states` applies if the filter has no state."""
     wanted = [*more, *conditions(conn, db, replace(filter, state=None))]
-    found: list[int] = []
     states = states if filter.state is None else (filter.state,)
     if filter.ids is not None:
         start = bisect_right(filter.ids, after)
         chosen = filter.ids[start : start + BATCH]
-        if not chosen:
-            return [], None
-        return sorted({id for state in states for id in among(conn, db, state, wanted, chosen)}), chosen[-1]
-    for state in states:
-        found += oldest(conn, db, state, wanted, after=after, limit=PAGE)
-    ids = sorted(found)[:PAGE]
+        return among(conn, db, states, wanted, chosen), chosen[-1] if chosen else None
+    ids = oldest(conn, db, states, wanted, after=after, limit=PAGE)
     return ids, ids[-1] if len(ids) == PAGE else None
 
 

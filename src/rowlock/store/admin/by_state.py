@@ -1,14 +1,16 @@
-"""Page through the jobs of one state by id, without scanning all jobs of other states.
+"""Page through the jobs of some states by id, without scanning all jobs of other states.
 
 The ids just past the cursor are scanned by primary key, which is fast if the state is common. If they don't fill the
 page, the rest is read from the state's index and sorted by id, which is fast if the state is rare.
+
+Each statement covers all of the states. With one for each state, a job that moves between them could be in neither.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sqlalchemy import BigInteger, ColumnElement, column, literal_column, select, text
+from sqlalchemy import BigInteger, ColumnElement, column, literal_column, select, text, union_all
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
@@ -52,43 +54,52 @@ def newest(
 ) -> list[int]:
     """Return the ids of the newest `limit` matching jobs in this state, below the id `before`."""
     if _in_order(db, state):
-        return _ids(conn, by_index(db, state), [_id < before, *wanted], _id.desc(), limit)
+        return _ids(conn, [by_index(db, state)], [_id < before, *wanted], _id.desc(), limit)
     top = _end(conn, _id < before, _id.desc())
     if top is None:
         return []
     ids: list[int] = []
     while True:
-        near = _ids(conn, _by_id(db, state), [_id <= top, _id > top - NEAR, *wanted], _id.desc(), limit - len(ids))
+        near = _ids(conn, [_by_id(db, state)], [_id <= top, _id > top - NEAR, *wanted], _id.desc(), limit - len(ids))
         ids += near
         top -= NEAR
         if len(ids) == limit:
             return ids
         if len(near) * _MAX_RANGES < limit:
-            return ids + _ids(conn, by_index(db, state), [_sorted <= top, *wanted], _sorted.desc(), limit - len(ids))
+            return ids + _ids(conn, [by_index(db, state)], [_sorted <= top, *wanted], _sorted.desc(), limit - len(ids))
 
 
 def oldest(
-    conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], *, after: int, limit: int
+    conn: Connection,
+    db: SqlContext,
+    states: Sequence[State],
+    wanted: Sequence[ColumnElement[bool]],
+    *,
+    after: int,
+    limit: int,
 ) -> list[int]:
-    """Return the ids of the oldest `limit` matching jobs in this state, above the id `after`."""
-    if _in_order(db, state):
-        return _ids(conn, by_index(db, state), [_id > after, *wanted], _id.asc(), limit)
+    """Return the ids of the oldest `limit` matching jobs in these states, above the id `after`."""
+    indexes = [by_index(db, state) for state in states]
+    if all(_in_order(db, state) for state in states):
+        return _ids(conn, indexes, [_id > after, *wanted], _id.asc(), limit)
     bottom = _end(conn, _id > after, _id.asc())
     if bottom is None:
         return []
     ceiling = bottom + NEAR
-    ids = _ids(conn, _by_id(db, state), [_id >= bottom, _id < ceiling, *wanted], _id.asc(), limit)
+    ids = _ids(conn, [_by_id(db, *states)], [_id >= bottom, _id < ceiling, *wanted], _id.asc(), limit)
     if len(ids) < limit:
-        ids += _ids(conn, by_index(db, state), [_sorted >= ceiling, *wanted], _sorted.asc(), limit - len(ids))
+        ids += _ids(conn, indexes, [_sorted >= ceiling, *wanted], _sorted.asc(), limit - len(ids))
     return ids
 
 
 def among(
-    conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], ids: Sequence[int]
+    conn: Connection, db: SqlContext, states: Sequence[State], wanted: Sequence[ColumnElement[bool]], ids: Sequence[int]
 ) -> list[int]:
-    """Return those of `ids` whose jobs are in this state and match."""
-    table, in_state = _by_id(db, state)
-    return _ids(conn, (table, f"id {db.dialect.in_ids(ids)} AND {in_state}"), wanted, _id.asc(), len(ids))
+    """Return those of `ids` whose jobs are in one of these states and match."""
+    if not ids:
+        return []
+    table, in_state = _by_id(db, *states)
+    return _ids(conn, [(table, f"id {db.dialect.in_ids(ids)} AND {in_state}")], wanted, _id.asc(), len(ids))
 
 
 def _in_order(db: SqlContext, state: State) -> bool:
@@ -101,9 +112,9 @@ def _end(conn: Connection, condition: ColumnElement[bool], order: ColumnElement[
     return conn.execute(found).scalar_one_or_none()
 
 
-def _by_id(db: SqlContext, state: State) -> tuple[str, str]:
+def _by_id(db: SqlContext, *states: State) -> tuple[str, str]:
     """Return the table and the condition to read by primary key."""
-    return f"rowlock_job {db.dialect.index_hints.by_id}", db.dialect.is_still(state)
+    return f"rowlock_job {db.dialect.index_hints.by_id}", db.dialect.is_still(*states)
 
 
 def by_index(db: SqlContext, state: State) -> tuple[str, str]:
@@ -118,11 +129,17 @@ def by_index(db: SqlContext, state: State) -> tuple[str, str]:
 
 def _ids(
     conn: Connection,
-    source: tuple[str, str],
+    sources: Sequence[tuple[str, str]],
     wanted: Sequence[ColumnElement[bool]],
     order: ColumnElement[int],
     limit: int,
 ) -> list[int]:
-    table, state = source
-    found = select(_id).select_from(text(table)).where(uncached(state), *wanted).order_by(order)
-    return list(conn.execute(found.limit(literal_column(str(limit)))).scalars())
+    """Return the first `limit` matching ids in one statement. Several sources need an ascending `order`."""
+    size = literal_column(str(limit))
+    parts = [
+        select(_id).select_from(text(table)).where(uncached(state), *wanted).order_by(order).limit(size)
+        for table, state in sources
+    ]
+    if len(parts) == 1:
+        return list(conn.scalars(parts[0]))
+    return sorted(conn.scalars(union_all(*(part.subquery().select() for part in parts))))[:limit]

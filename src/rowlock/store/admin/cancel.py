@@ -22,6 +22,7 @@ from rowlock.store.admin.bulk import (
     ProgressCallback,
     audit_context_of,
     in_batches,
+    key_holders,
     oldest_page,
     refuse_state,
     still_matching,
@@ -31,7 +32,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import On, Operation, Step, atomically
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
-from rowlock.store.jobs import sagas, transitions
+from rowlock.store.jobs import transitions
 from rowlock.store.jobs.freed_keys import remember
 from rowlock.store.jobs.transitions import ACTIVE, DEAD_LETTERS, Transition
 from rowlock.store.types import uncached
@@ -106,12 +107,10 @@ def cancel_all(
         return BulkResult(len(changed), 0, ids=changed, refused=len(result.refused)), result.entry
 
     def page(after: int, conn: Connection) -> IdPage:
-        ids, following = oldest_page(conn, db, filter, ACTIVE, after, ())
-        if not after and filter.state is None and "key" in filter.values:
-            stopped = sagas.stopped_with_key(conn, db, filter.values["key"])
-            ids = sorted(
-                {*ids, *still_matching(conn, db, filter, [id for id in stopped if id in (filter.ids or [id])])}
-            )
+        if filter.state is None and "key" in filter.values:
+            ids, following = key_holders(conn, db, filter), None
+        else:
+            ids, following = oldest_page(conn, db, filter, ACTIVE, after, ())
         return (ids if after else sorted({*ids, *committed})), following
 
     if "key" in filter.values and db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
@@ -199,8 +198,9 @@ def cancel_or_request(
     locked = _rows(conn, db, [id for id, state in states.items() if force or state != State.RUNNING], lock=True)
     matches = still_matching(conn, db, filter, sorted(states))
     if "key" in filter.values and (others := states.keys() - matches):
-        hidden = others - _rows(conn, db, others).keys()  # they have matched outside of the caller's snapshot
-        matches |= {id for id in hidden if filter.state in {None, locked[id].state if id in locked else states[id]}}
+        matches |= others - _rows(conn, db, others).keys()  # they have matched outside of the caller's snapshot
+    # That snapshot may also have an old state.
+    matches = {id for id in matches if filter.state in {None, locked[id].state if id in locked else states[id]}}
     # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
     busy = [id for id in matches - locked.keys() if states[id] in ACTIVE]
     # Without the lock, `force` can't take back a point of no return, so its request would be discarded.

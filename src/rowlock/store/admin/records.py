@@ -143,7 +143,8 @@ def with_features(conn: Connection, db: SqlContext, filter: Filter) -> Filter:
 def no_record(db: SqlContext, id: int) -> NotFound:
     """Return the error for an id that no job has."""
     return NotFound(
-        f"No job has the id {id} in database {db.name!r}. The id may be wrong, or retention may have deleted the job."
+        f"No job has the id {id} in database {db.name!r}. If it was enqueued in a transaction, it may not be committed "
+        "yet. Otherwise the id is wrong, or the job was deleted, for example by retention."
     )
 
 
@@ -202,7 +203,7 @@ def list_(
 def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, ids: Sequence[int], limit: int) -> Page:
     """Return a page as `list_` does, but search only the jobs of this state that have these ids."""
     wanted = conditions(conn, db, replace(filter, state=None))
-    found = among(conn, db, state, wanted, ids)[::-1] if ids else []
+    found = among(conn, db, [state], wanted, ids)[::-1]
     rows = _shown(conn, db, found[:limit], [literal_column(db.dialect.is_still(state)), *wanted])
     return Page(_records(conn, rows), found[limit - 1] if len(found) > limit else None)
 
@@ -210,7 +211,7 @@ def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, i
 def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int, also: str) -> list[int]:
     """Return the ids of the oldest `limit` jobs of this state that match the filter, and the SQL condition `also`."""
     wanted: list[Any] = [*conditions(conn, db, replace(filter, state=None)), literal_column(also)]
-    return oldest(conn, db, state, wanted, after=0, limit=limit)
+    return oldest(conn, db, [state], wanted, after=0, limit=limit)
 
 
 def payload_prefixes(conn: Connection, db: SqlContext, ids: Sequence[int]) -> dict[int, bytes]:

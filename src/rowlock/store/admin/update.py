@@ -11,25 +11,26 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.errors import ArgumentError, InvalidState, NotFound
-from rowlock.model.settlement import DEBOUNCED, State
+from rowlock.model.settlement import DEBOUNCED
 from rowlock.store.admin.audit import Action
-from rowlock.store.admin.bulk import Change, oldest_page
+from rowlock.store.admin.bulk import Change, key_holders
+from rowlock.store.admin.by_state import among
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation, Step
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.transitions import REJOIN, UPDATE
+from rowlock.store.jobs.transitions import ACTIVE, REJOIN, UPDATE
 from rowlock.store.sql_context import database_now
 from rowlock.store.types import uncached
 
 
 def find_one(db: Database, by_key: Filter) -> Operation[int]:
     """Return the id of the only pending or running job that matches. Raises `NotFound` or `ArgumentError`."""
-    ids, _ = yield Step(lambda conn: oldest_page(conn, db, by_key, (State.PENDING, State.RUNNING), 0, ()))
+    ids: list[int] = yield Step(lambda conn: among(conn, db, ACTIVE, (), key_holders(conn, db, by_key)))
     if not ids:
-        raise NotFound("No pending or running job has this key. It may have ended already.")
-    if len(set(ids)) > 1:
+        raise NotFound("No pending or running job has this key. It may have ended, or may not be committed yet.")
+    if len(ids) > 1:
         raise ArgumentError("Several jobs have this key. Pass job= with the name of the one to update.")
     return ids[0]
 

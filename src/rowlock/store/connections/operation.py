@@ -27,6 +27,7 @@ from rowlock.store.connections.installation import is_same_installation, require
 from rowlock.store.connections.patience import may_keep_waiting, may_wait_for_lock
 from rowlock.store.driver_errors import inactive_transaction_error, not_migrated, where
 from rowlock.store.qualify import qualifying
+from rowlock.store.sql_context import begin_writing
 
 T = TypeVar("T")
 OWN_RETRIES = 20
@@ -157,7 +158,11 @@ def atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
     """Run `work` as a step. If the caller's connection is in autocommit mode, use a transaction of Rowlock's own."""
 
     def unless_autocommit(conn: Connection) -> list[T]:
-        return [] if not db.in_transaction(conn) and db.dialect.enqueue.is_autocommit(conn) else [work(conn)]
+        if not db.in_transaction(conn):
+            if db.dialect.enqueue.is_autocommit(conn):
+                return []
+            begin_writing(conn, db)
+        return [work(conn)]
 
     done: list[T] = yield Step(unless_autocommit)
     return done[0] if done else (yield Step(lambda conn: _do(conn, db, Step(work)), On.OWN))

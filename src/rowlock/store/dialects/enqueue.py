@@ -39,7 +39,7 @@ class EnqueueHooks(ABC):
         """Return the jobs with these names that hold these keys. Reads without a lock."""
 
     def find_between(self, conn: Connection, low: str, high: str) -> list[int]:
-        """Return the ids of the active jobs whose key is at least `low`, and less than `high`."""
+        """Return the ids of the jobs that hold a key that is at least `low`, and less than `high`."""
         active = f"{HOLDS_KEY} AND key IS NOT NULL"
         statement = text(f"SELECT id FROM rowlock_job WHERE key >= :low AND key < :high AND {active}")
         return list(conn.scalars(statement, {"low": low, "high": high}))

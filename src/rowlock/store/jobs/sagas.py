@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from sqlalchemy import select, text
+from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import StepError
@@ -15,7 +15,6 @@ from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
 from rowlock.model.error_text import class_path
 from rowlock.model.steps import CONTINUED_HEADER
-from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.transitions import CLOSED, GIVEN_UP, SAGA
 from rowlock.store.sql_context import SqlContext
@@ -89,9 +88,3 @@ def stopped(conn: Connection, db: SqlContext) -> tuple[int, int | None]:
     """Return the number of dead or blocked sagas, and the id of the oldest."""
     count, oldest = conn.execute(text(f"SELECT count(*), min(id) FROM rowlock_job WHERE {_IS_STOPPED}")).one()
     return count, oldest
-
-
-def stopped_with_key(conn: Connection, db: SqlContext, key: str) -> list[int]:
-    """Return the dead or blocked sagas with this key, whatever their job's name."""
-    c = schema.job.c
-    return list(conn.scalars(select(c.id).where(text(_IS_STOPPED), c.key == db.dialect.as_text(key))))

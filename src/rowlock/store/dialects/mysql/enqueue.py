@@ -116,8 +116,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         return self._active(conn, jobs, keys)
 
     def find_between(self, conn: Connection, low: str, high: str) -> list[int]:
-        statement = f"SELECT id FROM rowlock_job {BY_KEY} WHERE active_key >= %s AND active_key < %s"
-        return list(conn.exec_driver_sql(statement, (low.encode(), high.encode())).scalars())
+        statement = f"SELECT id FROM rowlock_job {BY_KEY} WHERE active_key >= UNHEX(%s) AND active_key < UNHEX(%s)"
+        return list(conn.exec_driver_sql(statement, (low.encode().hex(), high.encode().hex())).scalars())
 
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         if conn.get_isolation_level() != "SERIALIZABLE":
