@@ -1,6 +1,5 @@
 """The entry in `INSTALLED_APPS`."""
 
-import logging
 from contextlib import suppress
 
 from django.apps import AppConfig
@@ -17,15 +16,13 @@ class RowlockConfig(AppConfig):
     verbose_name = "Rowlock"
 
     def ready(self) -> None:
-        """Choose the database, enable the logger, and register the checks and the hooks of `migrate` and `flush`."""
+        """Choose the database, and register the checks and the hooks of `migrate` and `flush`."""
         from rowlock.django import tables
         from rowlock.django.checks import check_configuration, check_deployment
         from rowlock.django.config import routed_alias
 
         with suppress(Exception):  # the system checks ask again, and report the error
             routed_alias()
-        # If settings.py imports Rowlock, for example for a `Cron`, then LOGGING disables its logger by default.
-        logging.getLogger("rowlock").disabled = False
         checks.register(check_configuration, "rowlock")
         checks.register(check_deployment, "rowlock", deploy=True)
         pre_migrate.connect(tables.before_migrate, sender=self)
