@@ -3,10 +3,12 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
+import freezegun
 import pytest
+import time_machine
 
-from rowlock import App
-from rowlock.testing import KitError, KitValueError, TestApp
+from rowlock import App, Context
+from rowlock.testing import KitValueError, TestApp
 from rowlock.testing.clock import FrozenClock
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
@@ -82,12 +84,56 @@ def test_ends_with_year_9999() -> None:
 def test_the_clock_cannot_move_backwards() -> None:
     # contract: X1
     clock = FrozenClock(NOON)
-    with pytest.raises(KitError, match="forward"):
-        clock.set(NOON - timedelta(seconds=1))
+    clock.set(NOON - timedelta(seconds=1))
+    assert clock.now() == NOON
 
 
-@pytest.mark.parametrize(("now", "error"), [(NOON.replace(tzinfo=None), ValueError), ("2027-01-01", TypeError)])
+@pytest.mark.parametrize(
+    ("now", "error"), [(NOON.replace(tzinfo=None), ValueError), ("2027-01-01", TypeError), (datetime.now, ValueError)]
+)
 def test_starts_at_an_aware_time_only(now: Any, error: type[Exception]) -> None:
     # contract: X1
     with pytest.raises(error, match="aware"):
         TestApp(App(), now=now)
+
+
+def test_a_function_lets_the_clock_follow_the_applications() -> None:
+    # contract: X1
+    app = App("sqlite:////nowhere/at/all.db")
+
+    @app.job(name="remind", max_attempts=1, timeout=30)
+    def remind() -> None: ...
+
+    with TestApp(app, now=lambda: datetime.now(UTC)) as t:
+        remind.using(run_at=datetime.now(UTC) + timedelta(hours=1)).enqueue()
+        t.advance(0)  # the target has passed by the time that the clock is set
+        assert t.drain() == 0
+        t.advance(hours=1)
+        assert t.drain() == 1
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("library", ["freezegun", "time-machine"])
+def test_a_library_moves_the_clock_of_steps_retries_and_schedules(library: str) -> None:
+    # contract: X1
+    app, calls = App("sqlite:////nowhere/at/all.db", max_attempts=2, timeout=30), []
+
+    @app.job(name="order")
+    async def order(ctx: Context) -> None:
+        await ctx.asleep("rest", datetime.now(UTC) + timedelta(minutes=30))
+        calls.append(ctx.attempt)
+        raise OSError
+
+    @app.job(name="report", schedule="0 * * * *")
+    def report() -> None:
+        calls.append(datetime.now(UTC))
+
+    is_freezegun = library == "freezegun"
+    frozen = freezegun.freeze_time(NOON, real_asyncio=True) if is_freezegun else time_machine.travel(NOON, tick=False)
+    with frozen as time, TestApp(app, now=lambda: datetime.now(UTC), allow_failures=True) as t:
+        order.using(key="k", expires="2h").enqueue()
+        for minutes in (0, 30, 30):
+            (time.tick if is_freezegun else time.shift)(timedelta(minutes=minutes))
+            t.drain()
+        assert t.advance(hours=1) == NOON + timedelta(hours=2)
+    assert calls == [1, 2, NOON + timedelta(hours=1)]

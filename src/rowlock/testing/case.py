@@ -66,7 +66,8 @@ class TestApp:
 
     Args:
         app: The application under test.
-        now: The clock's initial time, an aware datetime. By default the real time.
+        now: The clock's initial time, an aware datetime. By default the real time. With a function that returns one,
+            such as `lambda: datetime.now(UTC)`, the clock follows that function, and `advance` adds to it.
         leases: "largest" gives all jobs the longest allowed lease, "declared" their declared leases.
         engine: A database URL or an engine to use instead of SQLite files, or a dict of them by database name. Rowlock
             creates its tables there, and deletes their rows.
@@ -84,7 +85,7 @@ class TestApp:
         self,
         app: App,
         *,
-        now: datetime | None = None,
+        now: datetime | Callable[[], datetime] | None = None,
         leases: Literal["largest", "declared"] = "largest",
         engine: Engines | None = None,
         connection: Connection | None = None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 
@@ -26,20 +27,23 @@ class Parts(TypedDict, total=False):
 
 
 class FrozenClock:
-    """A clock that is frozen at `now`, an aware datetime, until it is moved. The default is the real time."""
+    """A clock that is frozen at `now`, an aware datetime, until it is moved. The default is the real time.
 
-    def __init__(self, now: datetime | None = None) -> None:
-        self._now = datetime.now(UTC) if now is None else _aware(now)
+    If `now` is a function, the clock follows it, and is ahead of it by as much as it has been moved.
+    """
+
+    def __init__(self, now: datetime | Callable[[], datetime] | None = None) -> None:
+        start = datetime.now(UTC) if now is None else now
+        self._read = start if callable(start) else lambda: start
+        self._ahead = timedelta(0)
 
     def now(self) -> datetime:
-        """Return the time in UTC."""
-        return self._now
+        """Return the time in UTC. Raises `KitValueError` if `now` isn't an aware datetime, or doesn't return one."""
+        return _aware(self._read()) + self._ahead
 
     def set(self, moment: datetime) -> None:
-        """Move the clock forward to `moment`. Raises `KitError` for an earlier time."""
-        if moment < self._now:
-            raise KitError("The test clock moves only forward. Pass a later time.")
-        self._now = moment
+        """Move the clock forward to `moment`, unless it has passed that time."""
+        self._ahead += max(moment - self.now(), timedelta(0))
 
     def target(self, delta: Duration | None, parts: Parts) -> datetime:
         """Return the time after a step. Raises `KitValueError` if it is negative or too long."""
@@ -67,17 +71,17 @@ class FrozenClock:
                 f"advance() can move the clock by at most {LONGEST.days} days. Pass a smaller step."
             ) from None
         try:
-            return self._now + step
+            return self.now() + step
         except OverflowError:
             raise KitValueError(
-                f"The clock can't advance by {step} from {self._now}, because that is past the year 9999. Pass a "
+                f"The clock can't advance by {step} from {self.now()}, because that is past the year 9999. Pass a "
                 "smaller step."
             ) from None
 
 
 def _aware(now: object) -> datetime:
     if not isinstance(now, datetime):
-        raise KitValueError(f"`now` must be an aware datetime, not {type(now).__name__}.")
+        raise KitValueError(f"`now` must be an aware datetime or return one, not {type(now).__name__}.")
     if now.utcoffset() is None:
         raise KitValueError(
             f"now={now!r} has no time zone. Pass an aware datetime, for example datetime(2027, 1, 1, "
