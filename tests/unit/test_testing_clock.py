@@ -1,15 +1,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
 from typing import Any
 
-import freezegun
 import pytest
-import time_machine
 
-from rowlock import App, Context
+from rowlock import App
 from rowlock.testing import KitValueError, TestApp
 from rowlock.testing.clock import FrozenClock
+from support.zygote import run_python
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -112,28 +112,59 @@ def test_a_function_lets_the_clock_follow_the_applications() -> None:
         assert t.drain() == 1
 
 
+TRAVEL = """
+from __future__ import annotations
+import asyncio, sys
+from datetime import UTC, date, datetime, timedelta
+import freezegun, time_machine
+from rowlock import App, Context
+from rowlock.testing import TestApp
+
+app, ran = App("sqlite:///unused.db", max_attempts=1, timeout=30), []
+
+def now() -> datetime:
+    return datetime.now(UTC)
+
+def today() -> date:
+    return date.today()
+
+@app.job
+def note(what: str) -> None:
+    ran.append(f"{what} {now():%H:%M}")
+
+@app.job(schedule="0 * * * *")
+async def hourly() -> None:
+    await asyncio.sleep(0.001)
+    note.handler("schedule")
+
+@app.job
+def order(ctx: Context) -> None:
+    ctx.add_compensation("undo", note.using(run_at=now()).prepare("undo"))
+    ctx.step("day", today)
+    ctx.sleep("rest", ctx.step("now", now) + timedelta(minutes=20))
+    note.handler("sleep")
+
+noon, is_freezegun = datetime(2027, 3, 1, 12, tzinfo=UTC), sys.argv[1] == "freezegun"
+frozen = freezegun.freeze_time(noon, real_asyncio=True) if is_freezegun else time_machine.travel(noon, tick=False)
+with frozen as time, TestApp(app, now=now) as t:
+    order.enqueue()
+    note.using(key="k", debounce="30m", expires=now() + timedelta(hours=1)).enqueue("debounce")
+    with app.batch(then=note.using(run_at=now() + timedelta(minutes=40)).prepare("batch")):
+        note.enqueue("member")
+    for _ in range(7):
+        t.drain()
+        (time.tick if is_freezegun else time.shift)(timedelta(minutes=10))
+    t.advance(days=30)
+    t.sweep()
+    print(*ran, f"left {len(t.jobs.list().items)}", sep=", ")
+"""
+
+
 @pytest.mark.rest
 @pytest.mark.parametrize("library", ["freezegun", "time-machine"])
-def test_a_library_moves_the_clock_of_steps_retries_and_schedules(library: str) -> None:
+def test_a_library_moves_the_clock_of_each_feature(library: str, tmp_path: Path) -> None:
     # contract: X1
-    app, calls = App("sqlite:////nowhere/at/all.db", max_attempts=2, timeout=30), []
-
-    @app.job(name="order")
-    async def order(ctx: Context) -> None:
-        await ctx.asleep("rest", datetime.now(UTC) + timedelta(minutes=30))
-        calls.append(ctx.attempt)
-        raise OSError
-
-    @app.job(name="report", schedule="0 * * * *")
-    def report() -> None:
-        calls.append(datetime.now(UTC))
-
-    is_freezegun = library == "freezegun"
-    frozen = freezegun.freeze_time(NOON, real_asyncio=True) if is_freezegun else time_machine.travel(NOON, tick=False)
-    with frozen as time, TestApp(app, now=lambda: datetime.now(UTC), allow_failures=True) as t:
-        order.using(key="k", expires="2h").enqueue()
-        for minutes in (0, 30, 30):
-            (time.tick if is_freezegun else time.shift)(timedelta(minutes=minutes))
-            t.drain()
-        assert t.advance(hours=1) == NOON + timedelta(hours=2)
-    assert calls == [1, 2, NOON + timedelta(hours=1)]
+    (tmp_path / "travel.py").write_text(TRAVEL)  # in a new process, because msgspec caches the annotations
+    done = run_python("-m", "travel", library, folder=tmp_path, timeout=60)
+    expected = "member 12:00, sleep 12:20, debounce 12:30, batch 12:40, schedule 13:00, left 0\n"
+    assert done.stdout == expected, done.stderr

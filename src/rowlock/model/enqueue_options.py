@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypedDict, get_type_hints
+from typing import Annotated, Any, TypedDict, get_type_hints
 from uuid import UUID
 
 import msgspec
@@ -29,6 +29,9 @@ from rowlock.model.validation import (
 )
 
 # An earlier `run_at` is clamped to this time, because MySQL can't store years before 1000. Any past time means now.
+StoredTime = Annotated[datetime, "UTC"]
+"""A time in a struct that is stored as JSON. msgspec resolves annotations late, when freezegun may have replaced the
+name `datetime`. It also refuses subclasses, so encode with `enc_hook=datetime.isoformat`."""
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 NO_ID = 0
 """The `Enqueued.id` of a debounced call that can't see its key's job. No job has this id."""
@@ -104,7 +107,7 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     payload: str
     fingerprint: str
     key: str | None
-    run_at: datetime | None
+    run_at: StoredTime | None
     delay_ms: int | None
     priority: int
     queue: str
@@ -115,7 +118,7 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     """The limit's name, with its `per` value if it has one."""
     timeout_ms: int | None = None
     """The timeout override, or None to use the job's declared timeout."""
-    expires: int | datetime | None = None
+    expires: int | StoredTime | None = None
     """The expiry time in UTC, or the milliseconds from the enqueue until then."""
     debounce_ms: int | None = None
     debounce_max_ms: int | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
+from datetime import datetime
 from functools import partial
 from typing import Any, Literal
 
@@ -67,7 +68,7 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
         job.name, job._names, job.max_attempts, job._timeout_ms, 0, then.request, parameters.late, templates, values
     )
     # Store ASCII-only JSON, because the caller's connection may use a limited character set.
-    return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback)))
+    return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback, enc_hook=datetime.isoformat)))
 
 
 def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
-from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.enqueue_options import EnqueueRequest, StoredTime
 from rowlock.model.job_options import InsertPolicy
 
 
@@ -30,7 +30,7 @@ class DebouncedCall(InsertPolicy):
 
     key: str
     request: EnqueueRequest
-    enqueued_at: datetime
+    enqueued_at: StoredTime
 
     def due_after(self, enqueued_at: datetime) -> datetime:
         """Return the time at which `debounce` has passed since an enqueue."""
@@ -45,7 +45,7 @@ class DebouncedCall(InsertPolicy):
 
     def encode(self) -> str:
         """Return ASCII-only JSON, because the caller's connection may use a limited character set."""
-        return json.dumps(msgspec.to_builtins(self))
+        return json.dumps(msgspec.to_builtins(self, enc_hook=datetime.isoformat))
 
     @classmethod
     def decode(cls, stored: str) -> DebouncedCall:

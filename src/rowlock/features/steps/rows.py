@@ -122,7 +122,7 @@ class StoredCall(InsertPolicy):
 
     def encode(self) -> str:
         """Return this value as JSON."""
-        return msgspec.json.encode(self).decode()
+        return msgspec.json.encode(self, enc_hook=datetime.isoformat).decode()
 
     @staticmethod
     def decode(text: str) -> StoredCall:

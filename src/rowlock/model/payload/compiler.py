@@ -30,7 +30,7 @@ from rowlock.model.payload.json_value import JSON
 from rowlock.model.payload.model_id import ModelId, identity, resolve_key, why_forbidden
 from rowlock.model.payload.pydantic_models import is_open_model
 from rowlock.model.payload.pydantic_types import constrained_shape, is_constraint, is_pydantic_type, pydantic_shape
-from rowlock.model.payload.scalars import INT_MAX, INT_MIN, SCALARS
+from rowlock.model.payload.scalars import INT_MAX, INT_MIN, SCALARS, scalar_of
 from rowlock.model.payload.shape import Shape
 from rowlock.model.payload.standard_value import open_model_shape
 from rowlock.model.payload.unions import Member, union_shape
@@ -157,7 +157,7 @@ class Compiler:
     def _class(self, tp: Any, cls: Any, place: Place) -> Shape:
         # Treat pydantic's AwareDatetime as datetime, whose codec already requires a time zone.
         is_aware = (cls.__module__, cls.__name__) == ("pydantic.types", "AwareDatetime")
-        scalar = SCALARS.get(datetime if is_aware else cls)
+        scalar = scalar_of(datetime if is_aware else cls)
         if scalar is not None:
             return scalar
         if why := why_forbidden(cls):

@@ -266,3 +266,9 @@ def _shape(name: str, encode: Callable[[Any], Any], decode: Callable[[Any], Any]
 
 
 SCALARS = {tp: _shape(*codec) for tp, codec in _CODECS.items()}
+_DATETIME, _DATE = SCALARS[datetime], SCALARS[date]
+
+
+def scalar_of(cls: type) -> Shape | None:
+    """Return a scalar type's shape. freezegun replaces `datetime` and `date` in all modules, and so in this one."""
+    return _DATETIME if cls is datetime else _DATE if cls is date else SCALARS.get(cls)
