@@ -24,7 +24,7 @@ from support.races import each_gap
 LATER = "'2090-01-01 00:00:00.000000'"
 PENDING, RUNNING, DEAD = "pending", "running", "dead"
 BOTH_WAYS = [(RUNNING, PENDING), (PENDING, RUNNING)]
-paid, stage = Signal[int]("paid"), Published[int]("stage")
+nudge, stage = Signal[int]("nudge a moving job"), Published[int]("stage")
 
 
 class Rival:
@@ -173,7 +173,7 @@ def test_a_signal_by_key_finds_a_job_that_moves(order: Any, rival: Rival) -> Non
     # contract: O9
     for id, key, racing in rounds(order, rival, BOTH_WAYS):
         with rival.engine.begin() as conn, racing:
-            assert order.using(key=key, connection=conn).signal(paid, 1) == id
+            assert order.using(key=key, connection=conn).signal(nudge, 1) == id
 
 
 @pytest.mark.rest

@@ -114,7 +114,7 @@ def test_a_function_lets_the_clock_follow_the_applications() -> None:
 
 TRAVEL = """
 from __future__ import annotations
-import asyncio, sys
+import sys
 from datetime import UTC, date, datetime, timedelta
 import freezegun, time_machine
 from rowlock import App, Context
@@ -134,7 +134,6 @@ def note(what: str) -> None:
 
 @app.job(schedule="0 * * * *")
 async def hourly() -> None:
-    await asyncio.sleep(0.001)
     note.handler("schedule")
 
 @app.job

@@ -135,7 +135,7 @@ def _ids(
     limit: int,
 ) -> list[int]:
     """Return the first `limit` matching ids in one statement. Several sources need an ascending `order`."""
-    size = literal_column(str(limit))
+    size = literal_column(str(limit), BigInteger)
     parts = [
         select(_id).select_from(text(table)).where(uncached(state), *wanted).order_by(order).limit(size)
         for table, state in sources
