@@ -1,13 +1,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from rowlock import App
-from rowlock.testing import KitError, KitValueError, TestApp
+from rowlock.testing import KitValueError, TestApp
 from rowlock.testing.clock import FrozenClock
+from support.zygote import run_python
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -82,12 +84,86 @@ def test_ends_with_year_9999() -> None:
 def test_the_clock_cannot_move_backwards() -> None:
     # contract: X1
     clock = FrozenClock(NOON)
-    with pytest.raises(KitError, match="forward"):
-        clock.set(NOON - timedelta(seconds=1))
+    clock.set(NOON - timedelta(seconds=1))
+    assert clock.now() == NOON
 
 
-@pytest.mark.parametrize(("now", "error"), [(NOON.replace(tzinfo=None), ValueError), ("2027-01-01", TypeError)])
+@pytest.mark.parametrize(
+    ("now", "error"), [(NOON.replace(tzinfo=None), ValueError), ("2027-01-01", TypeError), (datetime.now, ValueError)]
+)
 def test_starts_at_an_aware_time_only(now: Any, error: type[Exception]) -> None:
     # contract: X1
     with pytest.raises(error, match="aware"):
         TestApp(App(), now=now)
+
+
+def test_a_function_lets_the_clock_follow_the_applications() -> None:
+    # contract: X1
+    app = App("sqlite:////nowhere/at/all.db")
+
+    @app.job(name="remind", max_attempts=1, timeout=30)
+    def remind() -> None: ...
+
+    with TestApp(app, now=lambda: datetime.now(UTC)) as t:
+        remind.using(run_at=datetime.now(UTC) + timedelta(hours=1)).enqueue()
+        t.advance(0)  # the target has passed by the time that the clock is set
+        assert t.drain() == 0
+        t.advance(hours=1)
+        assert t.drain() == 1
+
+
+TRAVEL = """
+from __future__ import annotations
+import sys
+from datetime import UTC, date, datetime, timedelta
+import freezegun, time_machine
+from rowlock import App, Context
+from rowlock.testing import TestApp
+
+app, ran = App("sqlite:///unused.db", max_attempts=1, timeout=30), []
+
+def now() -> datetime:
+    return datetime.now(UTC)
+
+def today() -> date:
+    return date.today()
+
+@app.job
+def note(what: str) -> None:
+    ran.append(f"{what} {now():%H:%M}")
+
+@app.job(schedule="0 * * * *")
+async def hourly() -> None:
+    note.handler("schedule")
+
+@app.job
+def order(ctx: Context) -> None:
+    ctx.add_compensation("undo", note.using(run_at=now()).prepare("undo"))
+    ctx.step("day", today)
+    ctx.sleep("rest", ctx.step("now", now) + timedelta(minutes=20))
+    note.handler("sleep")
+
+noon, is_freezegun = datetime(2027, 3, 1, 12, tzinfo=UTC), sys.argv[1] == "freezegun"
+frozen = freezegun.freeze_time(noon, real_asyncio=True) if is_freezegun else time_machine.travel(noon, tick=False)
+with frozen as time, TestApp(app, now=now) as t:
+    order.enqueue()
+    note.using(key="k", debounce="30m", expires=now() + timedelta(hours=1)).enqueue("debounce")
+    with app.batch(then=note.using(run_at=now() + timedelta(minutes=40)).prepare("batch")):
+        note.enqueue("member")
+    for _ in range(7):
+        t.drain()
+        (time.tick if is_freezegun else time.shift)(timedelta(minutes=10))
+    t.advance(days=30)
+    t.sweep()
+    print(*ran, f"left {len(t.jobs.list().items)}", sep=", ")
+"""
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("library", ["freezegun", "time-machine"])
+def test_a_library_moves_the_clock_of_each_feature(library: str, tmp_path: Path) -> None:
+    # contract: X1
+    (tmp_path / "travel.py").write_text(TRAVEL)  # in a new process, because msgspec caches the annotations
+    done = run_python("-m", "travel", library, folder=tmp_path, timeout=60)
+    expected = "member 12:00, sleep 12:20, debounce 12:30, batch 12:40, schedule 13:00, left 0\n"
+    assert done.stdout == expected, done.stderr
