@@ -331,7 +331,7 @@ def test_a_clock_behind_the_cursor_does_nothing(office: Office) -> None:
     office.case.advance(timedelta(days=3_650))
     assert office.case.drain() == 7
     future = office.cursor()
-    office.case._clock._now = there  # the server's clock is set right again
+    office.case._clock._ahead -= office.case.now - there  # the server's clock is set right again
     assert office.make(tick) is None
     assert office.case.drain() == 0
     assert office.cursor() == future
