@@ -266,13 +266,12 @@ class DatabaseWorker:
 
         As in a running worker, each service does its first round, and later ones only if its probe finds work.
         """
-        idle: Collection[Service] | None = None
+        idle = [] if is_first_round else await self._idle_maintenance()
         for service in self.maintenance:
-            if idle is None:
-                idle = () if is_first_round else await self._idle_maintenance()
             if service not in idle:
                 await service.catch_up()
-                idle = None  # it may have created work for the following services
+                if idle:  # it may have created work for them
+                    idle = await self._idle_maintenance()
 
     async def _idle_maintenance(self) -> list[Service]:
         probes = {each: probe for each in self.maintenance if (probe := each.resting_probe()) is not None}
