@@ -18,8 +18,6 @@ from rowlock.testing import TestApp
 from support.databases import Database, SQLite
 from support.rows import NOW, count, insert, stamp, values
 
-pytestmark = pytest.mark.rest
-
 DAY = timedelta(days=1)
 MICROS = sa.DateTime().with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
 Case = tuple[TestApp, sa.Engine, sa.Engine]
@@ -93,6 +91,7 @@ def test_old_rows_are_archived_with_all_columns(case: Case) -> None:
     assert count(source, live) == 0
 
 
+@pytest.mark.rest
 def test_archived_rows_are_kept_for_their_retention(case: Case) -> None:
     # contract: N7
     t, source, target = case
@@ -106,6 +105,7 @@ def test_archived_rows_are_kept_for_their_retention(case: Case) -> None:
     assert values(target, old.c.id) == [1]
 
 
+@pytest.mark.rest
 def test_without_a_target_nothing_is_deleted(case: Case) -> None:
     # contract: N7
     t, source, target = case
@@ -143,6 +143,7 @@ def test_a_move_interrupted_after_the_copy_is_completed(case: Case, monkeypatch:
     assert count(source, live) == 0
 
 
+@pytest.mark.rest
 def test_rows_are_held_until_their_copies_are_written(case: Case, database: Database) -> None:
     # contract: N7
     t, _, _ = case
@@ -208,6 +209,7 @@ def test_retention_guards_run_before_rows_are_archived(case: Case) -> None:
     assert values(target, old.c.id) == [1, 3, 4]
 
 
+@pytest.mark.rest
 def test_a_target_that_does_not_fit_is_refused(app_factory: Callable[..., App]) -> None:
     # contract: N7, J5
     app = app_factory(migrate=False)
@@ -223,6 +225,7 @@ def test_a_target_that_does_not_fit_is_refused(app_factory: Callable[..., App]) 
         app.lifecycle(live, Lifecycle("audit", archive=Archive("old_deed", "1d")))
 
 
+@pytest.mark.rest
 def test_a_ttl_also_archives_rows(case: Case) -> None:
     # contract: N1, N7
     t, source, target = case

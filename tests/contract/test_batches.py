@@ -319,6 +319,7 @@ def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestAp
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="P3: on SQLite, nobody else can write meanwhile")
+@pytest.mark.main
 def test_a_batch_waits_for_a_transaction_that_adds_to_it(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:

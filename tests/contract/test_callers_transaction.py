@@ -21,8 +21,6 @@ from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.testing import TestApp
 
-pytestmark = pytest.mark.rest
-
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 OWN = sa.Table(
     "own",
@@ -140,6 +138,7 @@ def test_every_call_that_takes_a_connection_is_covered_here(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("writes_first", [False, True])
+@pytest.mark.rest
 def test_a_rollback_undoes_every_call(shop: Shop, writes_first: bool) -> None:
     # contract: E2
     before = shop.committed()
@@ -152,6 +151,7 @@ def test_a_rollback_undoes_every_call(shop: Shop, writes_first: bool) -> None:
         assert shop.committed() == before, name
 
 
+@pytest.mark.rest
 @pytest.mark.rest
 async def test_a_rollback_undoes_every_async_call(shop: Shop, async_engine: Any) -> None:
     # contract: E2
@@ -182,6 +182,7 @@ def test_a_batch_block_is_a_savepoint(shop: Shop, connect: Any) -> None:
     assert shop.committed() == before | {"own": {(1, None, None, None)}}
 
 
+@pytest.mark.rest
 def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jobs: JobGroup) -> None:
     # contract: P3 E7
     class Own: ...
@@ -220,6 +221,7 @@ async def test_an_async_batch_block_is_a_savepoint(shop: Shop, async_engine: Any
 
 
 @pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+@pytest.mark.rest
 def test_a_binding_reaches_a_fastapi_endpoint_or_is_refused(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E2
     def unbound():
@@ -303,6 +305,7 @@ def test_a_rate_limit_is_not_changed_from_a_snapshot(shop: Shop) -> None:
 
 
 @pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+@pytest.mark.rest
 def test_a_generator_in_a_thread_pool_can_call_helpers_that_end_their_blocks(shop: Shop) -> None:
     # contract: E2
     @contextmanager

@@ -15,9 +15,10 @@ import pytest
 from rowlock import App, Context, Dead, JobGroup, Retry, Signal
 from rowlock.admin.deploy import deployment_problems
 from rowlock.errors import ArgumentError, InvalidState, StepFailed
-from rowlock.features.steps import continuation, sql
+from rowlock.features.steps import cancelling, compensating, continuation, sql
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.stop import CancelKind
+from rowlock.store.admin.replay import Replay
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.jobs.settle import settle
@@ -27,6 +28,7 @@ from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.process.endpoint.backlog import Backlog
 from support.databases import Database
 from support.live import Live, hang_until_timeout, time_out
+from support.races import Blocker
 from support.shop import Shop, only_logic, open_shop
 from support.waiting import Signals, wait_until_async
 
@@ -951,3 +953,72 @@ def test_a_parents_replay_does_not_run_a_child_that_has_compensated(sagas: Sagas
     sagas.t.drain()
     sagas.jobs.replay(id)
     assert (sagas.end(id)[0], sagas.calls, sagas.entered) == ("dead", [*INNER, *INNER_UNDONE], 1)
+
+
+# --- several sagas, and several workers -----------------------------------------------------------------------------
+
+
+def advance(sagas: Sagas, id: int) -> Any:
+    """Do what a worker does that has found the saga ready, perhaps before another worker went on with it."""
+    db = sagas.t.databases["default"]
+    return db.run(compensating.advance, id, Replay(db, {}))
+
+
+@pytest.mark.core
+def test_a_second_worker_waits_for_the_compensation_that_the_first_has_started(
+    sagas: Sagas, database: Database
+) -> None:  # contract: U20
+    sagas.jobs.cancel(id := sagas.begin())
+    if database.dialect != "sqlite":
+        with Blocker(database) as other:
+            other.lock_row("rowlock_job", id=id)
+            assert advance(sagas, id) is None
+    refund = advance(sagas, id).started[1].id
+
+    for change in ("state = 'running', lease_expires_at = run_at", "state = 'pending', lease_expires_at = NULL"):
+        sagas.shop.execute(f"UPDATE rowlock_job SET {change} WHERE id = {refund}")
+        assert advance(sagas, id) is None
+        assert sagas.t.databases["default"].run(compensating.find_ready, 0) == ([], 0)
+
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
+    assert advance(sagas, id) is None
+
+
+def test_sagas_that_compensate_together_each_end_in_their_own_way(
+    sagas: Sagas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: U20
+    monkeypatch.setattr(compensating, "PAGE", 2)
+    stuck, waiting, cancelled = (sagas.begin(name=name) for name in ("stuck", "waiting", "cancelled"))
+    rejected = sagas.declare(raising(Dead("no")), name="rejected").enqueue().id
+    sagas.failing.add("stuck refund")
+    sagas.jobs.cancel(ids=[stuck, cancelled])
+
+    assert sagas.end(stuck, 3) == ("dead", "cancelled", "running")
+    assert [sagas.end(id, 0) for id in (waiting, cancelled, rejected)] == [
+        ("pending", None, "outstanding"),
+        CANCELLED,
+        ("dead", "rejected", "done"),
+    ]
+    for name, calls in {"stuck": BEGUN, "waiting": BEGUN, "cancelled": UNDONE, "rejected": UNDONE}.items():
+        assert [call.split()[1] for call in sagas.calls if call.startswith(name)] == calls
+
+
+@only_logic
+@pytest.mark.main
+@pytest.mark.parametrize("end", ["min", "max"])
+def test_no_compensation_starts_while_a_child_on_any_page_is_running(sagas: Sagas, end: str) -> None:
+    # contract: U20, U11
+    days = [sagas.shop.day.using(delay="9d").prepare(1)] * (cancelling.PAGE + 1)
+    id = sagas.begin(lambda ctx: ctx.children("middle", days))
+    child = f"id = (SELECT {end}(id) FROM rowlock_job WHERE job = 'day')"
+    sagas.shop.execute(
+        f"UPDATE rowlock_job SET state = 'running', lease_expires_at = '9000-01-01 00:00:00.000000' WHERE {child}"
+    )
+    sagas.jobs.cancel(id)
+
+    assert (sagas.end(id), sagas.calls) == (("pending", "cancelled", "running"), BEGUN)
+    assert sagas.shop.count("rowlock_job WHERE state = 'cancelled'") == cancelling.PAGE
+
+    sagas.shop.execute(f"UPDATE rowlock_job SET lease_expires_at = created_at WHERE {child}")
+    assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)

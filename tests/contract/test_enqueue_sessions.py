@@ -304,6 +304,33 @@ def test_many_jobs_are_atomic_in_autocommit_mode(
     assert not app.jobs.list().items
 
 
+@pytest.mark.core
+def test_nobody_sees_a_part_of_an_enqueue_in_autocommit_mode(
+    app: App, jobs: JobGroup, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: E2
+    @jobs.job(max_attempts=1, timeout=30, name="once", dedupe_for="1h")
+    def once() -> None: ...
+
+    def count() -> int:
+        with engine.connect() as other:
+            return other.exec_driver_sql("SELECT count(*) FROM rowlock_job").scalar_one()
+
+    def insert_and_count(*args: Any) -> Any:
+        inserted = real(*args)
+        seen.append(count())  # a crash at this point would leave these
+        return inserted
+
+    dialect, seen = type(app.databases["default"].dialect.enqueue), list[int]()
+    real = dialect.insert
+    monkeypatch.setattr(dialect, "insert", insert_and_count)
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
+        app.enqueue_many([send.using(timeout=seconds).prepare(Text()) for seconds in (1, 2)], connection=conn)
+        app.enqueue_many([send.prepare(Text()), once.prepare()], connection=conn)
+        once.using(conn, key="k").enqueue()  # it looks for a duplicate again after its insert
+
+    assert (seen, count()) == ([0, 0, 2, 2, 4], 5)
+
+
 def test_the_applications_engine_is_not_modified(app_factory: AppFactory, database: Database) -> None:
     # contract: C8, E2
     given = sa.create_engine(database.sync_url)

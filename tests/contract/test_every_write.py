@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, closing, nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -15,9 +15,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from rowlock import App, Context, Lease, QueueTable
-from rowlock.errors import ArgumentError, ConnectionTypeError, EnqueueValueError, NotFound
+from rowlock.errors import ArgumentError, ConnectionTypeError, EnqueueValueError, NotFound, WrongDatabase
 from rowlock.testing import TestApp
-from support.databases import Database
+from support.databases import Database, SQLite
 from support.django_site import Site, all_drivers
 from support.drivers import connect, done
 from support.writes import Writes
@@ -143,6 +143,24 @@ async def test_each_write_joins_a_given_or_bound_connection(writes: Writes, data
                 await own.end("commit")
             assert (writes.committed(), orders(database)) == (set(served), before + 1)
     await app.aclose()
+
+
+@pytest.mark.databases("sqlite", reason="E3: test_installation_id.py has each database's check")
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+async def test_each_write_refuses_a_connection_to_another_database(
+    writes: Writes, tmp_path: Path, is_async: bool
+) -> None:
+    # contract: E3
+    elsewhere = SQLite(tmp_path / "elsewhere.db")
+    with closing(App(elsewhere.url)) as other:
+        other.migrate()
+    writes.prepare()
+    async with caller("async-connection" if is_async else "connection", elsewhere) as own:
+        for name in writes.names(is_async=is_async):
+            with pytest.raises(WrongDatabase):
+                await done(writes.call(name, is_async=is_async, connection=own.raw))
+    assert writes.committed() == set()
+    await writes.app.aclose()
 
 
 @pytest.mark.rest

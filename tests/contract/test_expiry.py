@@ -79,7 +79,6 @@ def test_a_running_attempt_finishes_but_none_follows(t: TestApp, jobs: JobGroup,
     assert t.jobs.get(job.id).state == state
 
 
-@rest
 def test_a_replay_removes_the_expiry(t: TestApp, jobs: JobGroup) -> None:
     # contract: E11
     @jobs.job(**THRICE, expires=5)
@@ -94,7 +93,6 @@ def test_a_replay_removes_the_expiry(t: TestApp, jobs: JobGroup) -> None:
     assert t.drain() == 1
 
 
-@rest
 def test_jobs_expire_behind_a_limit_and_a_pause_and_end_their_batch(t: TestApp, jobs: JobGroup) -> None:
     # contract: E11, P3
     t.app.limit("sms", rate=1, every="1h")
@@ -116,7 +114,6 @@ def test_jobs_expire_behind_a_limit_and_a_pause_and_end_their_batch(t: TestApp, 
     assert [(each.succeeded, each.cancelled) for each in ends] == [(1, sql.PAGE + 5)]
 
 
-@rest
 def test_a_scheduled_job_expires_after_its_occurrence(t: TestApp, jobs: JobGroup) -> None:
     # contract: E11
     @jobs.job(**THRICE, schedule="*/5 * * * *", expires="4m")

@@ -13,9 +13,10 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.store import schema
+from rowlock.model.suspects import Suspicion
+from rowlock.store import failed_attempts, schema
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
-from rowlock.store.jobs.rescue import free
+from rowlock.store.jobs.rescue import free, rescue
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from rowlock.store.workers import in_namespace, write_alive
@@ -256,6 +257,7 @@ def test_a_stale_holder_cannot_affect_the_next_holder(jobs: JobTable) -> None:
 # --- L4: renewal ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_renewal_moves_each_deadline_by_its_own_lease_from_now(jobs: JobTable) -> None:
     # contract: L4
     holds = [LeaseRef(hold.id, hold.token, 1_000 * n) for n, hold in enumerate(jobs.running(5), 1)]
@@ -281,6 +283,7 @@ def test_any_number_is_renewed_at_once(jobs: JobTable) -> None:
 
 
 @SERVERS
+@pytest.mark.core
 def test_a_row_that_an_operator_holds_delays_only_its_own_renewal(jobs: JobTable, database: Database) -> None:
     # contract: L4
     held, *free = jobs.running(4)
@@ -323,6 +326,41 @@ def test_an_expired_record_is_claimed_again_with_a_new_token(jobs: JobTable) -> 
     assert (rescued.state, rescued.category) == ("dead", "attempts_exhausted")
     assert len(tokens) == 3
     assert jobs.claim(1) == []
+
+
+@pytest.mark.core
+def test_one_rescue_treats_each_job_by_its_own_attempts_and_crashes(jobs: JobTable) -> None:
+    # contract: L7, K2
+    over = timedelta(0)
+    [again] = jobs.running(lease=over, queue="again")
+    jobs.rescue()
+    [token] = [record.token for record in jobs.claim(queue="again", lease_ms=1_000)]
+    jobs.clock.move(seconds=1)
+    first, last_chance, spent = (jobs.running(lease=over, max_attempts=n, queue=f"q{n}")[0] for n in (5, 2, 1))
+    [alive] = jobs.running(lease=timedelta(microseconds=1), max_attempts=1)
+
+    moved = jobs.another().run(rescue)
+
+    assert {(each.id, each.queue, each.attempt, each.state, each.token) for each in moved} == {
+        (again.id, "again", 2, "pending", token),
+        (first.id, "q5", 1, "pending", first.token),
+        (last_chance.id, "q2", 1, "pending", last_chance.token),
+        (spent.id, "q1", 1, "dead", spent.token),
+    }
+    assert [(row.state, row.suspicion, row.token) for row in jobs.rows()] == [
+        ("pending", Suspicion.ISOLATED, None),
+        ("pending", Suspicion.SHARED, None),
+        ("pending", Suspicion.ISOLATED, None),
+        ("dead", Suspicion.NONE, None),
+        ("running", Suspicion.NONE, alive.token),
+    ]
+    history = [jobs.db.run(failed_attempts.last_of, each.id, 5) for each in (again, spent, alive)]
+    assert [[each.attempt_id for each in of_job] for of_job in history] == [[token, again.token], [spent.token], []]
+
+    jobs.clock.move(seconds=1)
+    jobs.change(alive.id, max_attempts=2)
+    assert [each.id for each in jobs.db.run(rescue, crashed=False)] == [alive.id]
+    assert jobs.row(alive.id).suspicion == Suspicion.NONE
 
 
 def test_any_worker_rescues_unknown_jobs(jobs: JobTable) -> None:
@@ -382,6 +420,7 @@ def just_before(jobs: JobTable, words: str, change: Callable[[], object]) -> Ite
         sa.event.remove(engine, "before_cursor_execute", look)
 
 
+@pytest.mark.main
 @pytest.mark.parametrize("step", ["rescue", "fail_exhausted"])
 def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Engine, step: str) -> None:
     # contract: L1

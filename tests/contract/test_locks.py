@@ -411,6 +411,7 @@ def test_test_apps_in_a_transaction_dont_wait_for_each_other(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
+@pytest.mark.main
 def test_a_locked_row_blocks_no_other_job(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, F2, C2
     first, second, other = with_locks(table, "a", "a", "b")

@@ -68,8 +68,6 @@ from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, MS, Model, Record
 from support.races import Blocker
 
-pytestmark = pytest.mark.rest
-
 LEASES = {"a": 1_000, "b": 2_500}
 PROGRAM = {JobVersion(job, FINGERPRINT): Known((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)
@@ -488,6 +486,7 @@ def walk(jobs: JobTable, engine: sa.Engine, examples: int, steps: int) -> None:
     )
 
 
+@pytest.mark.rest
 def test_the_store_matches_the_model(jobs: JobTable, engine: sa.Engine) -> None:
     # contract: L1, L7, C2, C4, C5, E4, S3, O2, O3, O4
     walk(jobs, engine, examples=10, steps=40)

@@ -15,8 +15,6 @@ from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Queue, skip_missing
 
-pytestmark = pytest.mark.rest
-
 
 @pytest.fixture(params=FORMS)
 def form(request: pytest.FixtureRequest, dialect: str) -> str:
@@ -68,6 +66,7 @@ async def test_a_batch_handler_returns_an_outcome_per_row(live: Live, form: str)
             assert queue.bodies(letters[name]) == ["dead"]
 
 
+@pytest.mark.rest
 async def test_one_outcome_applies_to_all_rows_and_an_invalid_one_fails_all(live: Live, form: str) -> None:
     # contract: Q4, Q6, R6
     mail = Queue(live, form, "attempt", "run_at")
@@ -91,6 +90,7 @@ async def test_one_outcome_applies_to_all_rows_and_an_invalid_one_fails_all(live
     assert mail.bodies(letters) == ["a", "b", "c"]
 
 
+@pytest.mark.rest
 async def test_a_row_that_does_not_decode_stops_no_other(live: Live, form: str) -> None:
     # contract: Q7, W5, Q6
     bad = ["{", '{"to": 1}', '{"to": "x", "cc": "y"}', "[" * 60_000, None]
@@ -124,6 +124,7 @@ async def test_a_row_that_does_not_decode_stops_no_other(live: Live, form: str) 
         assert claims == (10 if name.startswith("dead") else 15)  # a retry has its two attempts
 
 
+@pytest.mark.rest
 async def test_undecodable_rows_wait_without_a_dead_letter(live: Live, form: str) -> None:
     # contract: Q7
     mail = Queue(live, form, "attempt", "run_at")
@@ -139,6 +140,7 @@ async def test_undecodable_rows_wait_without_a_dead_letter(live: Live, form: str
     assert (row.body, seen) == ("{", ["a"])
 
 
+@pytest.mark.rest
 async def test_a_row_with_an_unreadable_column_stops_no_other(live: Live, form: str, database: Database) -> None:
     # contract: C5, Q7, W5
     mail = Queue(live, form, "attempt", "run_at", "priority", "headers")

@@ -22,8 +22,6 @@ from support.live import Live
 from support.queue_tables import FORMS, WHOLE_SECONDS, Hand, Queue, skip_missing
 from support.races import Blocker
 
-pytestmark = pytest.mark.rest
-
 AN_HOUR = timedelta(hours=1)
 
 
@@ -53,6 +51,7 @@ ORDERS: dict[tuple[str, ...], str] = {
 }
 
 
+@pytest.mark.rest
 def test_rows_are_claimed_by_priority_then_time_then_id(live: Live, form: str) -> None:
     # contract: C2, Q1
     now = datetime.now(UTC)
@@ -73,6 +72,7 @@ def test_rows_are_claimed_by_priority_then_time_then_id(live: Live, form: str) -
 
 
 @pytest.mark.parametrize("roles", [("run_at", "priority", "attempt"), ("attempt",), ()], ids=["all", "attempt", "none"])
+@pytest.mark.rest
 def test_a_claim_locks_only_the_rows_that_it_returns(
     live: Live, form: str, database: Database, roles: tuple[str, ...]
 ) -> None:
@@ -124,6 +124,32 @@ def test_a_stale_settlement_changes_nothing(live: Live, form: str, database: Dat
             assert (mail.rows(), mail.rows(letters)) == (before, [])
             assert new.end(mine, *ends) == [SettleResult.SETTLED] * 3
     assert (mail.bodies(), mail.bodies(letters)) == (["c"], ["b"])
+
+
+@pytest.mark.main
+@pytest.mark.databases("sqlite", "postgresql", reason="Q8: MySQL gets the same statements as PostgreSQL")
+@pytest.mark.parametrize("roles", [(), ("token",)], ids=["the deadline is the token", "token"])
+def test_a_renewal_and_a_settlement_change_only_the_rows_that_are_still_held(live: Live, roles: tuple[str]) -> None:
+    # contract: Q8, L1, L4, L6
+    mail = Queue(live, "lease", "attempt", "run_at", *roles)
+    letters, clock = mail.letters(), MovedClock()
+    mail.add("taken", "expired", "done", "dead", "failed", run_at=clock.time)
+    options: dict[str, Any] = {"clock": Clock(clock.now), "max_attempts": 5, "dead_letter": letters, "batch_size": 5}
+    with Hand(mail, **options) as first, Hand(mail, **options) as second:
+        records = first.take(5)
+        held = {record.id for record in records[2:]}
+        clock.move(seconds=10)
+        assert first.renew(records[2:]) == held
+        clock.move(seconds=20)
+        assert bodies(second.take(1)) == ["taken"]
+        before = mail.rows()[:2]
+
+        assert first.renew(records) == held
+        clock.move(seconds=29)
+        ends = Returned(None), Returned(Dead("no")), Returned(None), Returned(Dead("no")), Raised(ValueError())
+        assert first.end(records, *ends) == [SettleResult.LOST] * 2 + [SettleResult.SETTLED] * 3
+
+    assert (mail.rows()[:2], mail.bodies()[2:], mail.bodies(letters)) == (before, ["failed"], ["dead"])
 
 
 def test_a_row_on_its_last_attempt_is_not_dead_lettered_while_running(live: Live, form: str) -> None:
@@ -197,6 +223,7 @@ def test_rows_of_one_partition_do_not_overlap_in_a_process(live: Live, form: str
         assert bodies(hand.take(9)) == ["a2", "b2"]
 
 
+@pytest.mark.rest
 def test_a_slow_claim_goes_on_until_others_have_overtaken_it(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: C2
     now = [0.0]
@@ -214,6 +241,7 @@ def test_a_slow_claim_goes_on_until_others_have_overtaken_it(live: Live, monkeyp
         assert list(found) == []
 
 
+@pytest.mark.rest
 def test_a_slow_read_does_not_end_a_claim(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: C2
     now, read = [0.0], candidates.read_candidates
@@ -313,6 +341,7 @@ def test_a_retried_row_sorts_after_older_due_rows(live: Live, form: str) -> None
         assert bodies(hand.take()) == ["a"]
 
 
+@pytest.mark.rest
 def test_statements_per_leased_row_are_constant(
     live: Live, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:

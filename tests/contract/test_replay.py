@@ -291,6 +291,7 @@ def test_the_new_timestamp_has_the_canonical_format(
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O2: SQLite has no locked rows")
 @pytest.mark.parametrize("what", ["replay", "purge"])
+@pytest.mark.core
 def test_a_locked_job_is_skipped(app: App, table: JobTable, database: Database, what: str) -> None:
     # contract: O2
     first, second = dead(table, 2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,12 +12,11 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, State
 from rowlock.features.installed import FEATURES
+from rowlock.features.retention import sql, sweep
 from rowlock.features.retention.registry import SWEPT_STATES, own_tables
-from rowlock.store import schema
+from rowlock.store import failed_attempts, schema
 from rowlock.testing import TestApp
 from support.rows import NOW
-
-pytestmark = pytest.mark.rest
 
 DAY, HOUR, MS = timedelta(days=1), timedelta(hours=1), timedelta(milliseconds=1)
 
@@ -64,15 +64,19 @@ def test_every_state_and_own_table_has_a_retention_policy() -> None:
     assert set(schema.metadata.tables) <= set(own_tables(FEATURES))
 
 
-@pytest.mark.parametrize("state", list(State))
+@pytest.mark.core
 @pytest.mark.foundation("Pending, running and dead jobs are never swept", "Dead jobs leave only by replay or purge")
-def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp, state: State) -> None:
+def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp) -> None:
     # contract: N2
-    ended = None if state in (State.PENDING, State.RUNNING) else 3_650 * DAY
-    id_ = add(case, state, age=3_651 * DAY, ended=ended)
+    active = (State.PENDING, State.RUNNING)
+    ids = {state: add(case, state, age=3_651 * DAY, ended=None if state in active else 3_650 * DAY) for state in State}
+    case.databases["default"].run(failed_attempts.save, list(ids.values()), "failed")
+
     report = case.sweep()
-    assert left(case) == (set() if state in SWEPT_STATES else {id_})
-    assert report.swept == len(SWEPT_STATES) - len([each for each in SWEPT_STATES if each is not state])
+
+    kept = {ids[state] for state in (*active, State.DEAD, State.BLOCKED)}
+    with case.engine().connect() as conn:
+        assert (left(case), set(conn.scalars(sa.select(schema.attempt.c.job_id))), report.swept) == (kept, kept, 2)
     assert (report.skipped, report.errors, report.violations, report.finished) == (0, (), (), True)
 
 
@@ -103,6 +107,7 @@ def test_a_job_is_swept_seven_days_after_creation_and_an_hour_after_finishing(ca
     assert left(case) == set()
 
 
+@pytest.mark.rest
 def test_a_daily_job_never_keeps_more_than_eight_rows(case: TestApp, ping: Any) -> None:
     # contract: N2, N3
     most = 0
@@ -116,6 +121,7 @@ def test_a_daily_job_never_keeps_more_than_eight_rows(case: TestApp, ping: Any) 
     assert most >= 7
 
 
+@pytest.mark.rest
 def test_a_replayed_record_is_not_swept_by_its_old_age_before_it_ran_again(case: TestApp, ping: Any) -> None:
     # contract: N2, O3
     done = ping.enqueue()
@@ -132,6 +138,7 @@ def test_a_replayed_record_is_not_swept_by_its_old_age_before_it_ran_again(case:
     assert case.sweep().swept == 1
 
 
+@pytest.mark.rest
 def test_a_record_scheduled_far_ahead_is_not_swept_before_it_ran(case: TestApp, ping: Any) -> None:
     # contract: N2
     done = ping.using(delay=timedelta(days=30)).enqueue()
@@ -148,6 +155,7 @@ def test_a_record_scheduled_far_ahead_is_not_swept_before_it_ran(case: TestApp, 
     assert done.id not in left(case)
 
 
+@pytest.mark.rest
 def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGroup) -> None:
     # contract: N2, L1
     failed: list[Any] = []
@@ -161,6 +169,21 @@ def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGro
     assert failed == []
 
 
+def test_no_row_is_left_at_the_edge_of_a_page_or_a_batch(case: TestApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: N3
+    monkeypatch.setattr(sweep, "find_due", partial(sql.find_due, limit=4))
+    monkeypatch.setattr(sweep, "BATCH", 3)
+    monkeypatch.setattr(sweep, "DELETE_CHUNK", 2)
+    for days in (8, 9, 9, 9, 9, 9, 9, 10, 8, 8):
+        add(case, "succeeded", age=days * DAY, ended=DAY)
+    keep = add(case, "succeeded", age=9 * DAY, ended=timedelta(0))
+
+    report = case.sweep()
+
+    assert (report.swept, report.skipped, report.finished, left(case)) == (10, 0, True, {keep})
+
+
+@pytest.mark.rest
 def test_many_jobs_with_one_timestamp_are_swept(case: TestApp) -> None:
     # contract: N3
     row = {
@@ -277,6 +300,7 @@ def test_a_sweep_emits_one_event_per_table(case: TestApp) -> None:
     assert (event.name, event.outcome, event.count) == ("swept", "rowlock_job", 3)
 
 
+@pytest.mark.rest
 def test_a_handler_may_run_while_rows_are_swept(case: TestApp, jobs: JobGroup) -> None:
     # contract: N2
     @jobs.job(max_attempts=1, timeout=30, name="looks")

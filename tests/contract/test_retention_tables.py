@@ -21,8 +21,6 @@ from rowlock.errors import DeclarationError
 from rowlock.testing import TestApp
 from support.rows import NOW, count, insert, stamp, values
 
-pytestmark = pytest.mark.rest
-
 DAY, HOUR, MS = timedelta(days=1), timedelta(hours=1), timedelta(milliseconds=1)
 MICROS = sa.DateTime().with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
 WEEK = Lifecycle("transient", retention=Retention("7d"))
@@ -169,6 +167,7 @@ KEYS: dict[str, tuple[Callable[[], list[Any]], Callable[[int], dict[str, Any]]]]
 
 
 @pytest.mark.parametrize("kind", KEYS)
+@pytest.mark.rest
 def test_any_primary_key_type_works(case: TestApp, engine: sa.Engine, kind: str) -> None:
     # contract: N3, Z2
     guarded = kind in ("a text", "three columns", "odd names")
@@ -193,6 +192,7 @@ def test_any_primary_key_type_works(case: TestApp, engine: sa.Engine, kind: str)
     assert max(asked, default=0) <= 500
 
 
+@pytest.mark.rest
 def test_a_table_in_a_schema_of_its_own_by_a_model(case: TestApp, engine: sa.Engine) -> None:
     # contract: N1
     class Base(DeclarativeBase): ...
@@ -393,6 +393,7 @@ def test_a_referenced_row_is_kept_and_blocks_no_other(case: TestApp, engine: sa.
     assert "secret" not in report.errors[0]
 
 
+@pytest.mark.rest
 def test_foreign_keys_are_enforced_on_every_database(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3: SQLite asks for them in each connection, and only if it is told to
     made = plain()
@@ -438,6 +439,7 @@ def test_a_table_that_fails_does_not_stop_the_others(case: TestApp, engine: sa.E
 # --- declaring --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.rest
 def test_an_unsweepable_table_is_refused_at_declaration(app_factory: Callable[..., App]) -> None:
     # contract: N1, J5
     app = app_factory(migrate=False)
@@ -475,6 +477,7 @@ def test_an_unsweepable_table_is_refused_at_declaration(app_factory: Callable[..
         app.lifecycle(fine, WEEK)
 
 
+@pytest.mark.rest
 def test_models_of_several_tables_or_of_one_shared_are_refused(app_factory: Callable[..., App]) -> None:
     # contract: N1
     class Base(DeclarativeBase): ...

@@ -15,6 +15,7 @@ from rowlock import App, Backoff, Context, Cron, Dead, Every, RowlockError
 from rowlock.errors import DeclarationError, InvalidState
 from rowlock.features.schedules import catch_up, changes, dispatch, heartbeats, inspection, sql
 from rowlock.features.schedules.feature import SchedulesFeature
+from rowlock.features.schedules.resolver import Resolver
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import JobVersion
@@ -496,3 +497,39 @@ def test_an_expired_run_does_not_take_the_place_of_a_later_one(shop: Shop, minut
     assert shop.after(60 * minutes + 10) == [("key", 60 * minutes), ("skip", 60 * minutes)]
     assert shop.after(160) == []
     assert [row.error_category for row in shop.rows()] == [None, None, "expired", "expired"]
+
+
+@pytest.mark.main
+@pytest.mark.databases("sqlite", "postgresql", "mariadb", reason="T5: MySQL gets the same statements as MariaDB")
+def test_schedules_that_are_due_together_each_keep_their_own_rules(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: T5, T6, T10
+    monkeypatch.setattr(dispatch, "BATCH_SIZE", 5)
+    monkeypatch.setattr(dispatch, "MAX_JOBS", 7)
+    report, minutely = shop.job("report"), "* * * * *"
+    shop.put("all", shop.digest.prepare("all"), minutely, catch_up="all")
+    shop.put("queue", shop.digest.using(queue="other").prepare("queue"), minutely, catch_up="all")
+    shop.put("latest", shop.digest.prepare("latest"), minutely, catch_up="latest")
+    shop.put("even", report.prepare("even"), "*/2 * * * *", catch_up="all")
+    shop.put("skip", shop.digest.prepare("skip"), minutely, catch_up="all", overlap="skip")
+    shop.put("paused", report.prepare("paused"), minutely)
+    shop.app.schedules.pause("paused")
+    shop.case.advance(minutes=2)
+    shop.put("young", shop.digest.prepare("young"), minutely, catch_up="all")
+    shop.case.advance(minutes=2)
+
+    dispatcher = dispatch.Dispatcher(Resolver(shop.app, shop.db), [shop.digest, report], lambda call: call.request)
+    position = None
+    while position := shop.db.run(dispatcher.dispatch, position).position:
+        pass
+
+    minutes = {"all": [1, 2, 3, 4], "queue": [1, 2, 3, 4], "latest": [4], "even": [2, 4], "skip": [1], "young": [3, 4]}
+    jobs, rows = shop.rows(), schedulers.rows(shop.db)
+    for name, expected in (minutes | {"paused": []}).items():
+        own = [job for job in jobs if f'"{name}"' in job.payload]
+        assert [job.run_at for job in own] == [START + timedelta(minutes=n) for n in expected], name
+        assert rows[name].job_ids == [job.id for job in reversed(own)], name
+        assert rows[name].last_run_at == (own[-1].run_at if own else None), name
+        assert {job.queue for job in own} <= {"other" if name == "queue" else "default"}, name
+    assert {name: rows[name].next_at for name in minutes} == {
+        name: START + timedelta(minutes=6 if name == "even" else 5) for name in minutes
+    }

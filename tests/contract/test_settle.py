@@ -6,9 +6,12 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import sqlalchemy as sa
 
+from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide
+from rowlock.store import schema
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
@@ -231,6 +234,58 @@ def test_one_conflict_undoes_no_other_settlement(jobs: JobTable) -> None:
         assert row.error_category == one.category
         assert (row.error_class, row.error_summary) == (one.error_class, one.summary)
         assert row.attempt == (0 if one.refund else 1)
+
+
+def test_only_held_jobs_get_their_results_and_failed_attempts(jobs: JobTable) -> None:
+    # contract: L1, L6
+    holds = jobs.running(7)
+    batch = [
+        Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=Attachment("results", (str(n), 1_000)))
+        for n, hold in enumerate(holds[:3])
+    ]
+    batch += [failed(hold, error_class=f"C{n}") for n, hold in enumerate(holds[3:6])]
+    for lost in (holds[1], holds[4]):
+        jobs.change(lost.id, token="another's")
+
+    jobs.db.run(settle, [*batch, snooze(holds[6], 1)])
+
+    results = sa.select(schema.result.c.job_id, schema.result.c.value)
+    failures = sa.select(schema.attempt.c.job_id, schema.attempt.c.error_class)
+    assert [
+        sorted(jobs.db.run(lambda conn, _, query=query: conn.execute(query).all())) for query in (results, failures)
+    ] == [
+        [(holds[0].id, "0"), (holds[2].id, "2")],
+        [(holds[3].id, "C0"), (holds[5].id, "C2")],
+    ]
+
+
+def test_cancels_and_sagas_in_a_batch_affect_only_their_own_jobs(jobs: JobTable) -> None:
+    # contract: L1, L6, O4, U20
+    def rejected(hold: LeaseRef) -> Settlement:
+        return Settlement(hold.id, hold.token, State.DEAD, "dead", category=ErrorCategory.REJECTED)
+
+    plain, cancelled, completed, lost = jobs.running(4)
+    saga, lost_saga, retrying_saga, cancelled_saga = jobs.running(4, compensation="outstanding")
+    [late] = jobs.running(compensation="past_point")
+    asked = [each.id for each in (cancelled, completed, lost, cancelled_saga, late)]
+    jobs.db.run(jobs.db.dialect.note_cancels, asked, None)
+    for each in (lost, lost_saga):  # another worker has run them, and they wait for a retry
+        jobs.change(each.id, state="pending", token="another's", lease_expires_at=None)
+    expected = {
+        failed(plain): (SETTLED, "pending", None),
+        failed(cancelled): (SettleResult.CANCELLED, "cancelled", None),
+        ack(completed): (SETTLED, "succeeded", None),
+        failed(lost): (LOST, "pending", None),
+        rejected(saga): (SettleResult.COMPENSATING, "pending", "running"),
+        rejected(lost_saga): (LOST, "pending", "outstanding"),
+        failed(retrying_saga): (SETTLED, "pending", "outstanding"),
+        failed(cancelled_saga): (SettleResult.COMPENSATING, "pending", "running"),
+        failed(late): (SETTLED, "pending", "past_point"),
+    }
+
+    for repeated in (False, True):
+        results = zip(jobs.db.run(settle, list(expected), repeated=repeated), jobs.rows(), strict=True)
+        assert [(result, row.state, row.compensation) for result, row in results] == list(expected.values())
 
 
 def test_results_are_in_the_order_of_the_settlements(jobs: JobTable) -> None:

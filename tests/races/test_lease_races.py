@@ -107,7 +107,7 @@ class ShortWait(Wait):
     ("act", "how"),
     [
         *itertools.product([renewing, settling], ["changes it", "only locks it", "rolls back"]),
-        (settling_with_others, "only locks it"),
+        pytest.param(settling_with_others, "only locks it", marks=pytest.mark.main),
         (cancelling, "only locks it"),
     ],
 )

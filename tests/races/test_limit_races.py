@@ -30,6 +30,7 @@ def jobs(migrated_database: Database) -> Iterator[JobTable]:
         yield made
 
 
+@pytest.mark.main
 def test_claims_under_a_limit_are_serialized(jobs: JobTable, database: Database) -> None:
     # contract: F1, F2
     first, second, other = (jobs.add(wait_key=LIMITED, lock_name=lock)[0] for lock in ("one", "one", "other"))

@@ -80,6 +80,7 @@ def minutes(table: JobTable) -> list[int]:
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: on SQLite the second waits, see below")
+@pytest.mark.main
 def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None:
     # contract: T5
     tick = job()
@@ -96,6 +97,7 @@ def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None
 
 
 @pytest.mark.databases("sqlite", reason="T5: one writer; on the others the second passes over it, see above")
+@pytest.mark.main
 def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: JobTable, database: Database) -> None:
     # contract: T5
     tick = job()
@@ -157,6 +159,7 @@ def test_a_change_waits_for_a_running_pass_and_retires_the_old_expression(table:
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer")
+@pytest.mark.main
 def test_the_cursors_of_name_and_alias_are_locked_together(table: JobTable) -> None:
     # contract: J4, T5: a program of the earlier name is in the middle of a pass
     old, new = job(name="old"), job(name="new", aliases=("old",))
@@ -217,6 +220,7 @@ def test_a_delete_waits_for_a_running_pass(table: JobTable, database: Database) 
     assert dispatch(table.db, tick) is None
 
 
+@pytest.mark.main
 def test_an_edit_during_a_pass_repeats_no_run(table: JobTable, database: Database) -> None:
     # contract: T10
     tick, definition = run_time(table)

@@ -45,6 +45,7 @@ def left(table: JobTable) -> list[int]:
     return [row.id for row in table.rows()]
 
 
+@pytest.mark.main
 def test_a_record_that_is_replayed_between_check_and_deletion_survives(table: JobTable) -> None:
     # contract: N2, N3
     first, second, third = ended(table, 3)
@@ -106,6 +107,7 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     assert left(table) == []
 
 
+@pytest.mark.main
 def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)

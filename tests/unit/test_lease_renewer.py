@@ -14,9 +14,9 @@ from rowlock.model.attachments import Attachment
 from rowlock.model.stop import StopReason
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.types import Renewal
+from rowlock.store.types import LeaseRef, Renewal
 from rowlock.types import Progress
-from rowlock.worker import fault_points
+from rowlock.worker import fault_points, lease_renewer
 from rowlock.worker.job_hooks import AttachmentBuffer
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
 from support.scripted import ScriptedDatabase, SlotsHarness
@@ -51,8 +51,9 @@ class Holds:
         db, source = cast("Any", self.db), JobLeases(self.harness.registry.source("default"))
         self.kept = RenewedLeases(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
 
-    async def begin(self, *ages: float) -> list[Any]:
-        attempts = self.harness.start(*(self.harness.record(self.job) for _ in ages))
+    async def begin(self, *ages: float, leases_s: tuple[int, ...] = ()) -> list[Any]:
+        leases_s = leases_s or (60,) * len(ages)
+        attempts = self.harness.start(*(self.harness.record(self.job, lease_ms=1_000 * each) for each in leases_s))
         await wait_until_async(lambda: all(attempt.begun is not None for attempt in attempts))
         for attempt, age in zip(attempts, ages, strict=True):
             attempt.renewed_at = monotonic() - age
@@ -75,6 +76,78 @@ async def test_due_leases_are_renewed_in_bulk_and_the_rest_verified_in_one_read(
     assert verified == [(middle.id, middle.token)]
     assert monotonic() - one.renewed_at < 20
     assert young.token in holds.harness.held
+    await holds.end()
+
+
+async def test_each_job_of_a_round_has_its_own_lease_and_its_own_answer() -> None:
+    """contract: L4, L3"""
+    holds = Holds()
+    attempts = await holds.begin(25, 250, 35, 35, 70, 100, 35, leases_s=(60, 600, 90, 90, 600, 90, 120))
+    short, long, locked, taken, early, expired, gone = attempts
+    before = [attempt.renewed_at for attempt in attempts]
+    holds.db.answers |= {
+        "renew": lambda _: Renewal({short.id, long.id}, {taken.id}, {locked.id}),
+        "renew_one": lambda _: asyncio.Future(),
+        "verify_holds": lambda _: {gone.id},
+    }
+    holds.db.within = Mock(side_effect=lambda _: asyncio.timeout(None))
+
+    await holds.kept.work()
+    await wait_until_async(lambda: holds.db.called("renew_one"))
+
+    due = {short: 60_000, long: 600_000, locked: 90_000, taken: 90_000}
+    assert holds.db.called("renew") == [([LeaseRef(each.id, each.token, ms) for each, ms in due.items()],)]
+    assert holds.db.called("verify_holds") == [([(early.id, early.token), (gone.id, gone.token)],)]
+    assert holds.db.called("renew_one") == [(LeaseRef(locked.id, locked.token, 90_000),)]
+    assert [call.args for call in holds.db.within.call_args_list] == [(20,), (40,)]  # a third of the shortest lease
+    assert [each for each, at in zip(attempts, before, strict=True) if each.renewed_at > at] == [short, long]
+    assert [each for each in attempts if each.lost] == [taken, expired, gone]
+    await holds.kept.close()
+    await holds.end()
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+@pytest.mark.parametrize("statement", ["renew", "renew_one", "reclaim"])
+async def test_a_lease_counts_from_when_its_statement_was_sent(
+    monkeypatch: pytest.MonkeyPatch, statement: str, is_held: bool
+) -> None:
+    """The database may have written the lease long before its answer arrives. contract: L2, L3"""
+    holds = Holds()
+    [attempt] = await holds.begin(60.0 if statement == "reclaim" else 25.0)
+    attempt.may_reclaim = statement == "reclaim"
+    clock = Mock(return_value=(sent := monotonic()))
+    monkeypatch.setattr(lease_renewer, "monotonic", clock)
+
+    def late(*_: Any) -> Any:
+        clock.return_value += 15
+        if statement != "renew":
+            return is_held
+        return Renewal({attempt.id}, set(), set()) if is_held else Renewal(set(), {attempt.id}, set())
+
+    holds.db.answers["renew"] = lambda _: Renewal(set(), set(), {attempt.id})
+    holds.db.answers[statement] = late
+    await holds.kept.work()
+    await asyncio.gather(*holds.kept.singles.values())
+    if statement == "reclaim":
+        await holds.kept.work()
+
+    assert (attempt.renewed_at == sent, attempt.lost) == (is_held, not is_held)
+    await holds.end()
+
+
+async def test_one_id_with_two_tokens_never_shares_a_renewal() -> None:
+    """An answer names only the id. contract: L1"""
+    holds = Holds()
+    first, second = await holds.begin(25.0, 25.0)
+    second.id = first.id
+
+    await holds.kept.work()
+    await holds.kept.work()
+
+    assert [[lease.token for lease in leases] for (leases,) in holds.db.called("renew")] == [
+        [first.token],
+        [second.token],
+    ]
     await holds.end()
 
 

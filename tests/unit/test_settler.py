@@ -7,16 +7,23 @@ import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from rowlock import JobGroup
 from rowlock.errors import DatabaseUnavailable
-from rowlock.model.settlement import Settlement, success
+from rowlock.model.attachments import Attachment
+from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.types import SettleResult
+from rowlock.store.lease_clock import monotonic
+from rowlock.store.types import ClaimResult, SettleResult
 from rowlock.worker import fault_points
+from rowlock.worker.attempts.attempt import Attempt
+from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.background_service import supervised
+from rowlock.worker.claim.producer import JobClaimer
 from rowlock.worker.settler import Settler
 from support.scripted import ScriptedDatabase, SlotsHarness, all_of
 from support.waiting import wait_until_async
@@ -209,3 +216,90 @@ async def test_one_id_with_two_tokens_never_shares_a_statement() -> None:
             settler.add(attempt, success(record.id, token))
         await flushed(settler)
         assert [len(args[0]) for args in harness.db.called("settle")] == [1, 1, 1]
+
+
+class ByHand:
+    """A settler whose rounds the test runs, for a queue with a backlog. `results` has what each job was told."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        for name in ("MAX_DEFER_S", "MAX_LOAN_S"):
+            monkeypatch.setattr(f"rowlock.worker.settler.{name}", 600)
+        jobs = JobGroup()
+
+        @jobs.job(max_attempts=2, timeout=5)
+        async def works() -> None: ...
+
+        self.db: Any = ScriptedDatabase(settle=self._settle)
+        self.job, self.harness = works, SlotsHarness(jobs, db=self.db)
+        self.source: Any = JobLeases(self.harness.registry.source("default"))
+        self.settler = Settler(self.db, self.harness.service_health("settler"), self.source)
+        self.settler.expect_claim(self.harness.slots, expected=True)
+        self.results: dict[int, SettleResult] = {}
+        self.writes: list[tuple[list[int], bool]] = []
+        monkeypatch.setattr(self.harness.slots, "settled", lambda _, s, result: self.results.update({s.id: result}))
+
+    def _settle(self, settlements: Sequence[Settlement], *, repeated: bool) -> list[SettleResult]:
+        self.writes.append(([each.id for each in settlements], repeated))
+        return [SettleResult.SETTLED] * len(settlements)
+
+    def end(self, *, limited: bool = False, in_doubt: bool = False, **changes: Any) -> Attempt:
+        """Hand over an attempt's success, or the settlement that `changes` make of it."""
+        record = self.harness.record(self.job, limited=limited, lease_ms=600_000)
+        attempt = Attempt(self.harness.slots, record, monotonic())
+        attempt.transaction = Mock(in_doubt=in_doubt)
+        self.settler.add(attempt, msgspec.structs.replace(success(record.id, record.token), **changes))
+        return attempt
+
+
+async def test_a_claim_reports_only_the_successes_that_it_has_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """contract: L6, L1"""
+    hand = ByHand(monkeypatch)
+    skipped, written, other = (hand.end().id for _ in range(3))
+    failed = hand.end(state=State.PENDING, outcome="failed").id
+    hand.db.answers["settle_and_claim"] = lambda *_: ClaimResult([], {written})
+    claimer = JobClaimer(hand.harness.slots, hand.harness.service_health("claim"), hand.source, hand.settler)
+
+    await claimer.take(hand.source, 1)
+    assert (hand.results, hand.settler.backlog) == ({written: SettleResult.SETTLED}, 3)
+
+    await hand.settler.work()
+    assert hand.writes == [([failed, skipped, other], True)]
+    assert (len(hand.results), hand.settler.backlog) == (4, 0)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"state": State.DEAD},
+        {"attachment": Attachment("results", ("1", 1))},
+        {"yields_to_cancel": True},
+        {"category": ErrorCategory.FAILED},
+        {"drops_arguments": True},
+        {"limited": True},
+        {"in_doubt": True},
+    ],
+    ids=lambda changes: next(iter(changes)),
+)
+async def test_a_claim_carries_only_plain_successes(monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any]) -> None:
+    """contract: L6"""
+    hand = ByHand(monkeypatch)
+    plain, other = hand.end().id, hand.end(**changes).id
+
+    with hand.settler.deferred_for_claim() as loan:
+        assert [each.id for each in loan.successes] == [plain]
+        await hand.settler.work()
+
+    assert hand.writes == [([other], "in_doubt" in changes)]
+
+
+async def test_a_lost_lease_drops_only_a_settlement_that_cannot_have_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """contract: L3, L1"""
+    hand = ByHand(monkeypatch)
+    held, lost, in_doubt = hand.end(), hand.end(), hand.end(in_doubt=True)
+
+    for attempt in (lost, in_doubt):
+        attempt.transition(Trigger.CLOSE)
+        hand.settler.drop(attempt)
+    await hand.settler.work()
+
+    assert hand.results == {lost.id: SettleResult.LOST} | dict.fromkeys((held.id, in_doubt.id), SettleResult.SETTLED)
