@@ -23,6 +23,7 @@ from chaos.config import QUIET
 from mutants import chaos_catalogue
 from mutants.apply import ROOT, mutate
 from mutants.catalogue import EVERY, MUTANTS, Mutant
+from support.suites import DIALECTS
 
 LONGEST_S = 300
 COPIED = ("src", "tests", "docs", "mkdocs.yml", "pyproject.toml", "README.md")
@@ -99,7 +100,8 @@ def _rules(tree: Path, mutant: Mutant, database: str, *, full: bool) -> str | No
 def _killer(tree: Path, mutant: Mutant, database: str) -> str | None:
     """The first test that fails; None if all pass. What can not be run at all is an error, no death."""
     environment = {**os.environ, "PYTHONPATH": str(tree / "src"), "PYTHONDONTWRITEBYTECODE": "1"}
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-m", "not slow", "-p", "no:cacheprovider", "-k", database]
+    left_out = " or ".join(["slow", *(each for each in DIALECTS if each != database)])  # unit tests have no database
+    command = [sys.executable, "-m", "pytest", "-x", "-q", "-m", f"not ({left_out})", "-p", "no:cacheprovider"]
     with mutate(tree, mutant):
         try:
             run = subprocess.run(

@@ -20,6 +20,7 @@ SQLITE = f"{STORE}/dialects/sqlite/dialect.py"
 SHARED = f"{STORE}/dialects/claim_queries.py"
 TRANSITIONS = f"{STORE}/jobs/transitions.py"
 BATCHES = f"{FEATURES}/batches/sql.py"
+WORKER = "src/rowlock/worker"
 CELERY = "src/rowlock/celery"
 EVERY = ("sqlite", "postgresql", "mariadb")
 
@@ -28,6 +29,7 @@ RACES = ("tests/races/test_lease_races.py",)
 CLAIM = ("tests/contract/test_claim.py", "tests/races/test_lease_races.py")
 ENQUEUE = ("tests/contract/test_enqueue.py", "tests/races/test_enqueue_races.py")
 LIMITS = ("tests/contract/test_locks.py", "tests/races/test_limit_races.py")
+RENEWER = ("tests/unit/test_lease_renewer.py",)
 MODEL = ("tests/contract/test_model.py",)
 BATCH = ("tests/contract/test_batches.py",)
 DEBOUNCE = ("tests/contract/test_debounce.py",)
@@ -235,6 +237,84 @@ MUTANTS: list[Mutant] = [
             (("mariadb",), MY, "t.state = 'pending' AND "),
             (("sqlite",), LITE, " AND state = 'pending'"),
         )
+    ),
+    Mutant(
+        "claim: jobs with and without locks each fill all slots",
+        EVERY,
+        CLAIM,
+        (Change(f"{STORE}/jobs/leases.py", "limit - len(records), suspects)", "limit, suspects)"),),
+    ),
+    Mutant(
+        "claim: a late answer starts jobs that the search has requeued",
+        ("sqlite",),
+        ("tests/unit/test_doubts.py",),
+        (Change(f"{WORKER}/claim/doubts.py", "return claim.unseen(await sending)", "return await sending"),),
+    ),
+    Mutant(
+        "renew: a locked row counts as renewed",
+        ("postgresql", "mariadb"),
+        LEASE,
+        (
+            Change(
+                _RENEW,
+                "Renewal(renewed, {lease.id for lease in rest} - busy, busy)",
+                "Renewal(renewed | busy, {lease.id for lease in rest} - busy, set())",
+            ),
+        ),
+    ),
+    Mutant(
+        "renew: the lease counts from the answer",
+        ("sqlite",),
+        RENEWER,
+        (
+            Change(
+                f"{WORKER}/lease_renewer.py",
+                "answer.renewed:\n                attempt.renewed(sent)",
+                "answer.renewed:\n                attempt.renewed(monotonic())",
+            ),
+        ),
+    ),
+    Mutant(
+        "renew: all jobs get the first one's lease",
+        ("sqlite",),
+        RENEWER,
+        (Change(f"{WORKER}/lease_renewer.py", "attempt.record.lease_ms) for", "batch[0].record.lease_ms) for"),),
+    ),
+    Mutant(
+        "settle with a claim: one written success counts for all",
+        ("sqlite",),
+        ("tests/unit/test_settler.py",),
+        (Change(f"{WORKER}/settler.py", "if entry.settlement.id in loan.settled:", "if loan.settled:"),),
+    ),
+    Mutant(
+        "replay: the job keeps its expiry",
+        ("sqlite",),
+        ("tests/contract/test_expiry.py",),
+        (Change(TRANSITIONS, 'suspicion = 0, expires_at = NULL"', 'suspicion = 0"'),),
+    ),
+    Mutant(
+        "saga: a second worker halts it while its compensation is pending",
+        ("sqlite",),
+        ("tests/contract/test_compensations.py",),
+        (Change(f"{FEATURES}/steps/compensating.py", "in {State.PENDING, State.RUNNING}:", "== State.RUNNING:"),),
+    ),
+    Mutant(
+        "join: an async change accepts a connection to another database",
+        ("sqlite",),
+        ("tests/contract/test_every_write.py",),
+        (
+            Change(
+                f"{STORE}/connections/operation.py",
+                "operation = _in_same_database(db, operation)\n    with qualifying(None if",
+                "pass\n    with qualifying(None if",
+            ),
+        ),
+    ),
+    Mutant(
+        "join: a bulk enqueue in autocommit mode isn't atomic",
+        EVERY,
+        ("tests/contract/test_enqueue_sessions.py",),
+        (Change(f"{STORE}/jobs/enqueue.py", " or len(next(iter(requests.values()))) > 1", ""),),
     ),
     Mutant(
         "claim: exhausted records are taken",

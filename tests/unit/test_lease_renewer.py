@@ -47,7 +47,7 @@ class Holds:
     def __init__(self, **answers: Any) -> None:
         jobs, self.job, self.go_on = group()
         self.db = ScriptedDatabase(**({"renew": all_renewed, "verify_holds": none_lost} | answers))
-        self.harness = SlotsHarness(jobs, db=self.db)
+        self.harness = SlotsHarness(jobs, db=self.db, slots=8)
         db, source = cast("Any", self.db), JobLeases(self.harness.registry.source("default"))
         self.kept = RenewedLeases(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
 
