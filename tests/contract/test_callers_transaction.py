@@ -3,9 +3,10 @@
 import inspect
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from operator import attrgetter
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -15,11 +16,14 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, registry
 
 from rowlock import App, BatchEnded, Context, JobGroup, Lease, QueueTable
-from rowlock.errors import TransactionMisuse
+from rowlock.errors import TransactionConflict, TransactionMisuse
 from rowlock.features.schedules.sql import id_of
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
+from rowlock.store.connections import operation
+from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.testing import TestApp
+from support.drivers import done
 
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 OWN = sa.Table(
@@ -349,3 +353,26 @@ def test_an_enqueue_that_the_database_refuses_halfway_leaves_no_job(app: App, pi
             app.enqueue_many(calls, connection=conn)
         conn.commit()
     assert not app.jobs.list().items
+
+
+@pytest.mark.databases("sqlite", reason="E2: no statement is sent")
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+async def test_a_conflict_is_retried_only_in_rowlocks_own_transaction(
+    app: App, engine: sa.Engine, async_engine: Any, is_async: bool
+) -> None:  # contract: E2, E4
+    conflict = sa.exc.OperationalError("INSERT", {}, Mock(sqlite_errorname="SQLITE_BUSY_SNAPSHOT"))
+    db, run = app.databases["default"], operation.arun if is_async else operation.run
+
+    def conflicting_once(on: On) -> Operation[str]:
+        return (yield Step(Mock(side_effect=[conflict, "written"]), on))
+
+    async with AsyncExitStack() as stack:
+        if is_async:
+            conn = await stack.enter_async_context((await stack.enter_async_context(async_engine())).connect())
+        else:
+            conn = stack.enter_context(engine.connect())
+        assert await done(run(db, conflicting_once(On.CALLER))) == "written"
+        assert await done(run(db, conflicting_once(On.OWN), conn)) == "written"
+        with pytest.raises(TransactionConflict):
+            await done(run(db, conflicting_once(On.CALLER), conn))
+    await app.aclose()

@@ -24,7 +24,7 @@ from rowlock.store.jobs import leases, limited
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.wait_lists import wait_list_of
 from rowlock.store.protocols import Skip
-from rowlock.store.types import LIMITED, JobVersion
+from rowlock.store.types import LIMITED, ClaimTicket, JobVersion
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
@@ -258,7 +258,9 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
     monkeypatch.setattr(leases, "claim", fails)
     [locked] = with_locks(table, "a")
     source = leases.JobLeases(table.source())
-    assert [record.id for record in table.db.run(source.claim, 5, Skip(limited=True))] == [locked]
+    skip = Skip(limited=True, ticket=(ticket := ClaimTicket()))
+    assert [record.id for record in table.db.run(source.claim, 5, skip)] == [locked]
+    assert (ticket.is_limited, ticket.is_partial) == (False, True)  # so the worker searches for the second commit
     with pytest.raises(DatabaseUnavailable):
         table.db.run(source.claim, 5, Skip(limited=True))
 

@@ -557,7 +557,9 @@ def with_every_row(jobs: JobTable, engine: sa.Engine, most: int = 3) -> Machine:
         own = {
             "key": str(n),
             "token": str(n),
-            "attempt": int(state == "running"),
+            "attempt": int(state != "pending" or n % 4 > 1),
+            "handed_back": 1,
+            "suspicion": 1,
             "claimed_by": "tester:1",
             "created_at": NOON,
         }

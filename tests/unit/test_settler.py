@@ -303,3 +303,34 @@ async def test_a_lost_lease_drops_only_a_settlement_that_cannot_have_committed(m
     await hand.settler.work()
 
     assert hand.results == {lost.id: SettleResult.LOST} | dict.fromkeys((held.id, in_doubt.id), SettleResult.SETTLED)
+
+
+async def test_jobs_whose_settlements_have_to_wait_keep_their_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """contract: L4, L6"""
+    hand = ByHand(monkeypatch)
+    hand.settler.expect_claim(hand.harness.slots, expected=False)
+    attempts = locked, reclaiming, lost, written = [hand.end() for _ in range(4)]
+    reclaiming.may_reclaim = True
+    for attempt in attempts:
+        attempt.extend_renewal = Mock()
+    results = [SettleResult.BUSY, SettleResult.LOST, SettleResult.LOST, SettleResult.SETTLED]
+    hand.db.answers |= {"settle": Mock(return_value=results), "settle_one": lambda *_, **__: asyncio.Future()}
+
+    await hand.settler.work()
+
+    assert hand.results == {lost.id: SettleResult.LOST, written.id: SettleResult.SETTLED}
+    assert [attempt for attempt in attempts if attempt.extend_renewal.called] == [locked, reclaiming]
+    await hand.settler.close()
+
+
+async def test_a_wait_for_a_lock_that_has_failed_may_have_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """contract: L1"""
+    monkeypatch.setattr("rowlock.worker.settler.Pauses", lambda: Mock(next=lambda: 0))
+    settle_one = Mock(side_effect=[DatabaseUnavailable("no answer"), SettleResult.SETTLED])
+
+    async with settling(settle=all_of(SettleResult.BUSY), settle_one=settle_one) as (harness, settler):
+        harness.start(harness.record(harness.job))
+        await harness.ended()
+        await flushed(settler)
+
+    assert [call.kwargs["repeated"] for call in settle_one.call_args_list] == [False, True]
