@@ -147,6 +147,7 @@ def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) 
     assert case.charge.using(key="k").enqueue().created  # its creation is more than a day ago
 
 
+@pytest.mark.core
 def test_the_life_cycle_of_one_key(case: Case) -> None:
     # contract: E5
     first = case.charge.using(key="k").enqueue()

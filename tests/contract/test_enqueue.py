@@ -16,7 +16,9 @@ import sqlalchemy as sa
 
 import rowlock
 from rowlock import App, Context, JobGroup, State
-from rowlock.errors import EncodeError, EnqueueValueError, NotMigrated
+from rowlock.errors import EncodeError, EnqueueValueError, NotMigrated, TransactionConflict
+from rowlock.store import schema
+from rowlock.store.types import LIMITED, READY
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.core
@@ -361,3 +363,57 @@ async def test_an_enqueue_is_one_statement(
     send.enqueue(Text())
     await send.aenqueue(Text())
     assert (db.run(statements), await db.arun(statements)) == (before[0] + 2, before[1] + 2)  # SHOW counts itself
+
+
+def test_each_job_of_a_bulk_enqueue_keeps_its_own_options(app: App, send: Any, engine: sa.Engine) -> None:
+    # contract: E1, E6, E11, F1
+    far = datetime(2100, 1, 1, tzinfo=UTC)
+    options: list[dict[str, Any]] = [
+        {},
+        {"queue": "other", "priority": 1},
+        {"run_at": far, "lock": "one"},
+        {"run_at": datetime(2000, 1, 1, tzinfo=UTC), "expires": far},
+        {"delay": 60, "headers": {"a": "b"}},
+        {"timeout": 5},
+    ]
+    calls = [send.using(**each).prepare(Text(str(n))) for n, each in enumerate(options)]
+
+    ids = [each.id for each in app.enqueue_many(calls)]
+
+    with engine.connect() as conn:
+        jobs = [conn.execute(schema.job.select().where(schema.job.c.id == id)).one() for id in ids]
+    assert [(job.queue, job.priority, job.lock_name, job.wait_key, job.expires_at, job.timeout_ms) for job in jobs] == [
+        ("mail", 7, None, READY, None, 30_000),
+        ("other", 1, None, READY, None, 30_000),
+        ("mail", 7, "one", LIMITED, None, 30_000),
+        ("mail", 7, None, READY, far, 30_000),
+        ("mail", 7, None, READY, None, 30_000),
+        ("mail", 7, None, READY, None, 5_000),
+    ]
+    delays = [round((job.run_at - job.created_at).total_seconds(), -1) for job in jobs if job.run_at != far]
+    assert (delays, [job.id for job in jobs if job.headers]) == ([0, 0, 0, 60, 0], [ids[4]])
+    assert all(f'"{n}"' in job.payload for n, job in enumerate(jobs))
+
+
+def test_an_enqueue_sees_what_its_transaction_has_done_to_its_key(app: App, send: Any, engine: sa.Engine) -> None:
+    # contract: E2, E4, O4
+    waiting, running, stopping = (send.using(key=key).enqueue(Text()).id for key in ("waiting", "running", "stopping"))
+    with engine.begin() as conn:
+        started = {"state": "running", "lease_expires_at": datetime(2100, 1, 1, tzinfo=UTC)}
+        conn.execute(schema.job.update().where(schema.job.c.id > waiting).values(started))
+    app.jobs.cancel(stopping)
+    before = rows(engine)
+
+    with engine.connect() as conn:
+        answers = [send.using(conn, key=key).enqueue(Text()) for key in (None, None, "new", "new", "waiting")]
+        assert [each.created for each in answers] == [True, True, True, False, False]
+        assert [each.id for each in answers[3:]] == [answers[2].id, waiting]
+        for id in (waiting, running):
+            app.jobs.cancel(id, connection=conn)
+        assert send.using(conn, key="waiting").enqueue(Text()).created
+        assert send.using(conn, key="stopping").enqueue(Text()).id == stopping
+        with pytest.raises(TransactionConflict):
+            send.using(conn, key="running").enqueue(Text())
+        conn.rollback()
+
+    assert rows(engine) == before

@@ -136,6 +136,7 @@ def test_any_url_of_the_same_installation_is_accepted(
 
 
 @SERVERS
+@pytest.mark.core
 def test_a_session_switched_to_other_tables_is_refused(
     app: App, ping: Any, engine: sa.Engine, database: Database, elsewhere: Database
 ) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -15,7 +16,7 @@ import sqlalchemy as sa
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.suspects import Suspicion
 from rowlock.store import failed_attempts, schema
-from rowlock.store.jobs.renew import renew, renew_one, verify_holds
+from rowlock.store.jobs.renew import reclaim, renew, renew_one, verify_holds
 from rowlock.store.jobs.rescue import free, rescue
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
@@ -295,6 +296,7 @@ def test_a_row_that_an_operator_holds_delays_only_its_own_renewal(jobs: JobTable
         answer = jobs.db.run(renew, [held, *free, lost])
         assert (answer.renewed, answer.lost, answer.busy) == ({hold.id for hold in free}, {lost.id}, {held.id})
         assert jobs.db.run(verify_holds, [held[:2]]) == set()
+        assert jobs.db.run(reclaim, Mock(id=held.id), "tester:1") is None
         operator.rollback()
     assert {row.lease_expires_at for row in jobs.rows([hold.id for hold in free])} == {
         now + timedelta(milliseconds=LEASE_MS)
@@ -445,12 +447,13 @@ def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Eng
 
 def test_only_a_dead_workers_leases_are_expired_early(jobs: JobTable) -> None:
     # contract: K1, C4, L1
-    dead, taken_over = jobs.running(2, claimed_by="host:1-a")
+    dead, taken_over, second = jobs.running(3, claimed_by="host:1-a")
+    [third] = jobs.running(claimed_by="host:9-z")
     other = jobs.running(1, claimed_by="host:1-b")[0]
     with just_before(jobs, "UPDATE rowlock_job", lambda: jobs.change(taken_over.id, claimed_by="host:2-c")) as seen:
         jobs.db.run(free, ["host:1-a", "host:9-z"])
     assert seen
-    assert [record.id for record in jobs.rescue()] == [dead.id]
+    assert {record.id for record in jobs.rescue()} == {dead.id, second.id, third.id}
     assert {row.state for row in jobs.rows([taken_over.id, other.id])} == {"running"}
 
 

@@ -263,6 +263,10 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
     assert (ticket.is_limited, ticket.is_partial) == (False, True)  # so the worker searches for the second commit
     with pytest.raises(DatabaseUnavailable):
         table.db.run(source.claim, 5, Skip(limited=True))
+    monkeypatch.setattr(limited, "claim", fails)
+    with pytest.raises(DatabaseUnavailable):
+        table.db.run(source.claim, 5, skip)
+    assert ticket.is_limited
 
 
 def test_a_parked_job_keeps_its_fingerprint_and_no_plain_claim_takes_it(table: JobTable) -> None:

@@ -15,7 +15,7 @@ from rowlock.store import schema
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
-from support.jobtable import NOON, JobTable, statements
+from support.jobtable import NOON, JobTable, failing, statements
 from support.races import Blocker
 
 pytestmark = pytest.mark.core
@@ -246,6 +246,11 @@ def test_only_held_jobs_get_their_results_and_failed_attempts(jobs: JobTable) ->
     batch += [failed(hold, error_class=f"C{n}") for n, hold in enumerate(holds[3:6])]
     for lost in (holds[1], holds[4]):
         jobs.change(lost.id, token="another's")
+
+    for table, one in (("rowlock_result", batch[0]), ("rowlock_attempt", batch[3])):
+        with failing(sa.Engine, lambda sql, table=table: f"INTO {table}" in sql, KeyError, 1), pytest.raises(KeyError):
+            jobs.db.run(settle, [one])
+    assert set(jobs.states()) == {"running"}
 
     jobs.db.run(settle, [*batch, snooze(holds[6], 1)])
 

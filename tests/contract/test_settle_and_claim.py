@@ -16,6 +16,8 @@ from rowlock.model.settlement import success
 from rowlock.model.suspects import Admit
 from rowlock.store.dialects.mysql import claim as mysql_claim
 from rowlock.store.jobs.claim import settle_and_claim
+from rowlock.store.jobs.settle import settle
+from rowlock.store.types import SettleResult
 from rowlock.worker import settler
 from support.databases import Database
 from support.jobtable import JobTable, statements
@@ -144,7 +146,7 @@ def test_a_lease_that_expires_during_the_claim_is_not_settled(
 def test_a_claim_skips_the_settlement_of_a_job_whose_key_is_locked(migrated_database: Database) -> None:
     # contract: L6
     with JobTable(migrated_database, wait_ms=1_000) as jobs, Blocker(migrated_database) as other:
-        [locked], [free] = jobs.running(key="locked"), jobs.running(key="free")
+        locked, free, third = (jobs.running(key=key)[0] for key in ("locked", "free", "third"))
         with pytest.raises(IntegrityError):  # a duplicate keeps a shared lock on the index entry, but not on the row
             other.execute(
                 "INSERT INTO rowlock_job (job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt,"
@@ -153,6 +155,7 @@ def test_a_claim_skips_the_settlement_of_a_job_whose_key_is_locked(migrated_data
             )
         successes = [success(*each[:2]) for each in (locked, free)]
         assert locked.id not in jobs.db.run(settle_and_claim, jobs.source(), 1, Admit.ONE, successes).settled
+        assert jobs.db.run(settle, [successes[0], success(*third[:2])]) == [SettleResult.BUSY, SettleResult.SETTLED]
         other.rollback()
         assert jobs.db.run(settle_and_claim, jobs.source(), 1, Admit.ONE, successes[:1]).settled == {locked.id}
 

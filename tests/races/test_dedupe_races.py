@@ -85,7 +85,7 @@ def rows(engine: sa.Engine) -> list[tuple[str, str]]:
         return [tuple(row) for row in conn.execute(sa.select(schema.job.c.key, schema.job.c.state))]
 
 
-@pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
+@pytest.mark.parametrize("many", [False, pytest.param(True, marks=pytest.mark.main)], ids=["one", "many"])
 def test_a_concurrent_success_deduplicates_in_an_own_transaction(
     app: App, charge: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, many: bool
 ) -> None:
@@ -163,7 +163,9 @@ async def test_a_concurrent_success_deduplicates_in_an_async_transaction(
 
 
 @SERVERS
-@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+@pytest.mark.parametrize(
+    "level", ["READ COMMITTED", pytest.param("REPEATABLE READ", marks=pytest.mark.main), "SERIALIZABLE"]
+)
 def test_a_snapshot_older_than_its_success_still_finds_it(app: App, charge: Any, engine: sa.Engine, level: str) -> None:
     # contract: E5
     if engine.name != "postgresql" and level == "SERIALIZABLE":
