@@ -24,7 +24,7 @@ from rowlock.store.jobs import leases, limited
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.wait_lists import wait_list_of
 from rowlock.store.protocols import Skip
-from rowlock.store.types import LIMITED, JobVersion
+from rowlock.store.types import LIMITED, ClaimTicket, JobVersion
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
@@ -258,9 +258,15 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
     monkeypatch.setattr(leases, "claim", fails)
     [locked] = with_locks(table, "a")
     source = leases.JobLeases(table.source())
-    assert [record.id for record in table.db.run(source.claim, 5, Skip(limited=True))] == [locked]
+    skip = Skip(limited=True, ticket=(ticket := ClaimTicket()))
+    assert [record.id for record in table.db.run(source.claim, 5, skip)] == [locked]
+    assert (ticket.is_limited, ticket.is_partial) == (False, True)  # so the worker searches for the second commit
     with pytest.raises(DatabaseUnavailable):
         table.db.run(source.claim, 5, Skip(limited=True))
+    monkeypatch.setattr(limited, "claim", fails)
+    with pytest.raises(DatabaseUnavailable):
+        table.db.run(source.claim, 5, skip)
+    assert ticket.is_limited
 
 
 def test_a_parked_job_keeps_its_fingerprint_and_no_plain_claim_takes_it(table: JobTable) -> None:
@@ -411,6 +417,7 @@ def test_test_apps_in_a_transaction_dont_wait_for_each_other(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
+@pytest.mark.main
 def test_a_locked_row_blocks_no_other_job(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, F2, C2
     first, second, other = with_locks(table, "a", "a", "b")
