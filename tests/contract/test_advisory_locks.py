@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import sqlalchemy as sa
 
 from rowlock import AdvisoryLock, App, JobGroup, QueueTable
 from support.waiting import Signals, wait_until
 
+pytestmark = pytest.mark.sql("postgresql")
+
 Make = Callable[..., App]
 
 
+@pytest.mark.sql
 def test_a_key_is_exclusive_across_tables(app_factory: Make, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: C6
     begun, go_on = Signals(), Signals()

@@ -65,6 +65,7 @@ def test_an_action_without_effect_is_not_audited(app: App, table: JobTable) -> N
     assert told(app) == []
 
 
+@pytest.mark.sql
 def test_an_action_over_many_transactions_is_one_row(app: App, table: JobTable) -> None:  # contract: O6
     table.dead(450)
     app.jobs.replay(state="dead", older_than="1s", queue="default")

@@ -262,6 +262,7 @@ def test_an_unreadable_row_is_named_and_left_unchanged(  # contract: W7
     assert caplog.text.count(f"skipped the row of {stored.name} with {key}") == 1
 
 
+@pytest.mark.sql
 def test_an_unreadable_call_hides_no_other_call_of_its_key(shop: Shop) -> None:  # contract: W7
     shop.work.using(key="doc", debounce="1ms").enqueue("first")
     [row] = shop.rows(sa.select(schema.debounce))
@@ -271,6 +272,7 @@ def test_an_unreadable_call_hides_no_other_call_of_its_key(shop: Shop) -> None: 
     assert [row.nonce for row in shop.rows(sa.select(schema.debounce))] == ["newer"]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("column", ["request", "job_names"])
 def test_an_unreadable_call_does_not_hide_the_job_that_it_created(shop: Shop, column: str) -> None:  # contract: W7
     shop.work.using(key="now", debounce="1ms").enqueue("now")
@@ -291,6 +293,7 @@ def test_a_later_call_leaves_an_unreadable_one_unchanged(shop: Shop) -> None:  #
     assert shop.rows(sa.select(schema.debounce)) == before
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("values", [{"timing": "x"}, {"name": ""}, {"name": "x"}, {"backlog": "x", "timing_hash": "x"}])
 def test_registering_a_schedule_leaves_its_unreadable_row_unchanged(  # contract: W7
     shop: Shop, values: dict[str, str]
@@ -308,6 +311,7 @@ def test_registering_a_schedule_leaves_its_unreadable_row_unchanged(  # contract
         assert not unreadable(shop)
 
 
+@pytest.mark.sql
 def test_a_suspended_schedule_that_is_unreadable_stays_unchanged(shop: Shop) -> None:  # contract: W7
     for name in ("bad", "good"):
         shop.app.schedules.put(name, shop.work.prepare(name), Every("1d"))
@@ -335,6 +339,7 @@ def unreadable(shop: Shop, **options: Any) -> list[str]:
     return [each.summary for each in shop.app.status(**options).problems if each.kind == "unreadable_row"]
 
 
+@pytest.mark.sql
 def test_a_counter_that_would_overflow_stops_no_other(shop: Shop) -> None:  # contract: W7
     db, c, one = shop.live.store, schema.history.c, history.Counters(1, 1, 1, 1, 1, 1)
     counts = {("default", "bad"): one, ("default", "good"): one}
@@ -376,6 +381,7 @@ class Tenant(sa.TypeDecorator[str]):
         return {"acme": "acme", None: None}[value]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("form", FORMS)
 async def test_an_unreadable_partition_stops_no_other_row(  # contract: W7, C5
     app_factory: Callable[..., App], database: Database, form: str, dialect: str
@@ -394,6 +400,7 @@ async def test_an_unreadable_partition_stops_no_other_row(  # contract: W7, C5
     assert done == ["good"]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("form", FORMS)
 async def test_an_unreadable_id_stops_no_other_row(  # contract: W7
     app_factory: Callable[..., App], database: Database, form: str, dialect: str, caplog: pytest.LogCaptureFixture
@@ -426,6 +433,7 @@ def test_status_goes_on_if_a_delayed_row_of_a_fifo_is_unreadable(shop: Shop) -> 
     assert unreadable(shop) == [f"1 row of {mail.table.name} can't be read: id 1"]
 
 
+@pytest.mark.sql
 def test_a_put_repairs_an_unreadable_schedule(shop: Shop) -> None:  # contract: W7
     shop.use_everything("digest")
     shop.execute(schema.schedule.update(), {"backlog": "x", "recent_ids": "x"})

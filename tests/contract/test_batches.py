@@ -106,6 +106,7 @@ def test_an_empty_batch_ends_at_once(case: TestApp, work: Work) -> None:
     assert len(work.ends) == 1
 
 
+@pytest.mark.sql
 def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
     # contract: P3, E2
     with pytest.raises(ZeroDivisionError), case.app.batch(then=work.last) as batch:
@@ -124,6 +125,7 @@ def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
     assert work.ends == [BatchEnded(batch.id, 1, 0, 0, 0)]
 
 
+@pytest.mark.sql
 async def test_batches_work_in_coroutines(
     app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +161,7 @@ async def test_an_enqueue_does_not_deadlock_with_a_write_that_waits_for_its_tran
 # --- what an operator does meanwhile --------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_a_blocked_record_keeps_its_batch_open_and_reports_it(case: TestApp, work: Work) -> None:
     # contract: P3, H4
     with case.app.batch(then=work.last) as batch:

@@ -189,6 +189,7 @@ def test_an_upgrade_error_fails_the_attempt_and_the_worker_continues(post: Post)
     assert [id_ for id_, _ in post.got] == [behind]
 
 
+@pytest.mark.sql
 def test_a_blocked_record_frees_its_key(post: Post) -> None:
     # contract: E4
     first = post.post.using(key="k").enqueue(Letter("a")).id
@@ -203,6 +204,7 @@ def test_a_blocked_record_frees_its_key(post: Post) -> None:
 # --- S7: who claims what ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_a_worker_claims_only_job_versions_that_it_knows(migrated_database: Database) -> None:
     # contract: S7
     new = "e" * 64

@@ -18,7 +18,7 @@ from rowlock.errors import ConnectionTypeError, TransactionConflict
 from support.databases import Database
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
 
 AppFactory = Callable[..., App]
 OPTIONS: list[dict[str, Any]] = [{}, {"key": "k"}, {"key": "k"}, {"delay": 60}]

@@ -25,6 +25,8 @@ from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.testing import TestApp
 from support.drivers import done
 
+pytestmark = pytest.mark.sql("postgresql")
+
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 OWN = sa.Table(
     "own",

@@ -333,6 +333,7 @@ async def test_a_stale_cancel_does_not_affect_a_replayed_job(make: Callable[...,
         assert (await live.ended(done)).state is State.SUCCEEDED
 
 
+@pytest.mark.sql
 async def test_an_idle_worker_does_not_poll_for_cancels(make: Callable[..., Live], database: Database) -> None:
     # contract: K3, O4
     live, signals, sent = make(), Signals(), list[str]()

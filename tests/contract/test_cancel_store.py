@@ -104,6 +104,7 @@ def test_an_unknown_id_is_not_found(jobs: JobTable, id_: int) -> None:
         cancel(jobs, id_)
 
 
+@pytest.mark.sql
 def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
     # contract: O4
     [id_], [hold] = jobs.add(), jobs.running()
@@ -114,6 +115,7 @@ def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
     assert (jobs.rows(), jobs.cancels()) == (before, {})
 
 
+@pytest.mark.sql
 def test_a_filter_cancels_pending_and_running_jobs(jobs: JobTable) -> None:
     # contract: O4
     ids = jobs.add(450, queue="a")
@@ -244,6 +246,7 @@ def test_cancel_requests_are_processed_in_bounded_pages_without_starvation(jobs:
     assert list(jobs.cancels()) == held
 
 
+@pytest.mark.sql
 def test_the_cancel_request_of_a_deleted_job_is_deleted(jobs: JobTable) -> None:
     # contract: O4
     [hold] = jobs.running()

@@ -339,6 +339,7 @@ def test_reject(shop: Shop):
     assert [job.error_category for job in shop.jobs()] == ["retried", "rejected"]
 
 
+@pytest.mark.sql
 def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, receive):
     # contract: Y4
     ran, revoked = [], receive(signals.task_revoked)
@@ -382,6 +383,7 @@ def test_a_revocation_is_announced_by_a_worker_that_knows_the_task(shop: Shop, r
     assert len(revoked) == 1
 
 
+@pytest.mark.sql
 def test_inspect_and_purge(shop: Shop, monkeypatch):
     # contract: Y4
     started, release = threading.Event(), threading.Event()

@@ -423,6 +423,7 @@ def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Pa
     assert "doesn't know the name or signature of 1 of them" in cli("jobs", "replay", str(dead.id)).out
 
 
+@pytest.mark.sql
 def test_a_search_that_times_out_can_be_continued(cli: Cli, news: Any) -> None:
     # contract: O1
     oldest, *_ = news.publish.enqueue_many([news.Publish(n) for n in (4750, *range(210))])

@@ -79,6 +79,7 @@ def test_a_confirmation_covers_only_the_jobs_that_it_counted(
     assert table.states() == ["cancelled"] * 3 + ["pending"] * 2
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize(("command", "done"), [("replay", "replayed"), ("purge", "purged")])
 def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> None:  # contract: O2, O6
     first = table.dead(3, queue="a", fingerprint=NO_ARGUMENTS)
@@ -220,6 +221,7 @@ def test_pausing_an_unknown_queue_works_with_a_warning(cli: Cli, table: JobTable
     assert "The known queues are 'default', 'mail', 'other'" in slip.err
 
 
+@pytest.mark.sql
 def test_a_filter_with_an_unknown_job_name_warns(cli: Cli, table: JobTable) -> None:  # contract: O2, Z1
     table.dead(job="theirs")
     for command in (("list",), ("replay", "--state", "dead"), ("cancel",)):
@@ -228,6 +230,7 @@ def test_a_filter_with_an_unknown_job_name_warns(cli: Cli, table: JobTable) -> N
     assert cli("jobs", "list", "--job", "theirs").err == ""
 
 
+@pytest.mark.sql
 def test_the_audit_is_filtered_and_paged(cli: Cli, table: JobTable) -> None:  # contract: O6
     for id_ in table.dead(3):
         cli("jobs", "purge", str(id_), "--by", "ann")
@@ -294,6 +297,7 @@ def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> 
     assert "No batch has the id 99" in cli("batches", "show", "99").err
 
 
+@pytest.mark.sql
 def test_limits(cli: Cli, table: JobTable) -> None:  # contract: F4, O6
     limits = [read_limit("partner", 5, None, None, None), read_limit("mail", None, 60, "1m", None)]
     table.db.run(declare, limits)

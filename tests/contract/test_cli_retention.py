@@ -65,6 +65,7 @@ def fill(engine: sa.Engine) -> datetime:
     return now
 
 
+@pytest.mark.sql
 def test_retention_shows_policies_and_planned_deletions(
     cli: Cli, tmp_path: Path, database_url: str, engine: sa.Engine
 ) -> None:

@@ -89,6 +89,7 @@ def test_list_shows_cron_expression_times_and_lag(cli: Cli, seen: datetime) -> N
     assert " min" in next(line for line in table.out.splitlines() if line.startswith("hourly"))
 
 
+@pytest.mark.sql
 def test_accept_and_forget_say_what_they_did(cli: Cli, seen: datetime, engine: sa.Engine) -> None:
     # contract: T7, O6
     assert cli("schedules", "accept", "hourly").out == "hourly: nothing has changed\n"
@@ -149,6 +150,7 @@ def test_explain_prints_a_description_and_dates(cli: Cli) -> None:
     assert "--from 'soon'" in cli("schedules", "explain", "0 9 * * *", "--from", "soon").sentence
 
 
+@pytest.mark.sql
 def test_put_show_and_delete(cli: Cli, seen: datetime) -> None:
     # contract: T8 T10
     put = ("schedules", "put", "digest:1", "digest")

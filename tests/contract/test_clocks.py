@@ -22,7 +22,7 @@ from support.live import Live
 from support.story import all_on_sqlite
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 AppFactory = Callable[..., App]

@@ -703,6 +703,7 @@ def test_nothing_interrupts_a_compensation_that_needs_many_tries(sagas: Sagas) -
     assert sagas.jobs.cancel(id) == "cancelled"
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("first", ["saga", "refund", "both"])
 def test_a_dead_compensation_holds_up_the_older_ones_until_a_replay(sagas: Sagas, first: str) -> None:
     # contract: U20, U22
@@ -722,6 +723,7 @@ def test_a_dead_compensation_holds_up_the_older_ones_until_a_replay(sagas: Sagas
     assert (sagas.jobs.get(refund).state, len(sagas.jobs.list(job="undo").items)) == ("succeeded", 2)
 
 
+@pytest.mark.sql
 def test_only_force_drops_an_outstanding_compensation(sagas: Sagas) -> None:  # contract: U22
     id, refund = sagas.stuck()
     for refused in (
@@ -759,6 +761,7 @@ def test_a_forced_cancel_drops_the_rest(sagas: Sagas, state: str) -> None:  # co
         sagas.jobs.replay(id)
 
 
+@pytest.mark.sql
 def test_a_forced_cancel_also_stops_the_compensation_that_has_begun(sagas: Sagas) -> None:  # contract: U22
     sagas.failing.add("refund")
     sagas.jobs.cancel(id := sagas.begin())
@@ -897,6 +900,7 @@ def test_dead_and_blocked_children_never_run_after_their_parents_compensation(sa
     assert [sagas.jobs.replay(state=state).count for state in ("dead", "cancelled")] == [0, 0]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_a_shared_child_is_cancelled_with_its_last_parent(
     sagas: Sagas, order: tuple[int, int]

@@ -39,6 +39,8 @@ from support.secured import PASSWORD, Secured, secured
 from support.urls import plain
 from support.waiting import wait_until, wait_until_async
 
+pytestmark = pytest.mark.sql("postgresql", "mariadb", "mysql")
+
 SERVERS = ("postgresql", "mariadb", "mysql")
 POSTGRESQL_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "psycopg_async")
 EACH_DRIVER = pytest.mark.parametrize(

@@ -50,6 +50,7 @@ def history(table: JobTable, number: int, **weights: int) -> list[dict[str, Any]
     return [{**row, "id": id_} for row, id_ in zip(rows, ids, strict=True)]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("near", [20, 5_000])
 def test_each_state_is_paginated_in_order(
     app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch, near: int
@@ -112,6 +113,7 @@ def test_many_ended_records_are_estimated_and_say_so(
     assert app.jobs.counts() == tuple(sorted(found.values(), key=lambda count: (count.queue, count.state)))
 
 
+@pytest.mark.sql
 def test_jobs_with_sparse_ids_are_estimated_too(app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O1
     monkeypatch.setattr(counts, "EXACT", 100)

@@ -116,6 +116,7 @@ def test_the_overview_has_a_history(jobs: JobGroup, shop: App, ada: Visitor) -> 
     assert "The last 24 hours 3 attempts succeeded, 2 failed" in ada.text("/")
 
 
+@pytest.mark.sql
 def test_records_by_state_filter_and_page(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1, O1
     letters(shop, table, 55, key=None)
     [id] = table.add(key="order:7", queue="billing")
@@ -210,6 +211,7 @@ def test_a_page_that_refreshes_itself_keeps_what_it_has_after_an_error(ada: Visi
     assert ada.get("/jobs/7", **{"hx-request": "true"}).status_code == 204
 
 
+@pytest.mark.sql
 def test_hostile_strings_are_escaped(ada: Visitor, shop: App, table: JobTable) -> None:  # contract: Z3, D3
     payload = f'"{HOSTILE}"'
     texts = {"job": HOSTILE, "key": HOSTILE, "queue": HOSTILE, "error_class": HOSTILE, "error_summary": HOSTILE}
@@ -334,6 +336,7 @@ def test_only_booleans_are_rights(right: str, value: Any) -> None:  # contract: 
         Access("eve", **{right: value})
 
 
+@pytest.mark.sql
 def test_a_form_that_enqueues_works_once(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D2
     [id] = letters(shop, table)
     table.change(id, state="succeeded")
@@ -456,6 +459,7 @@ def test_a_record_is_replayed_deleted_and_cancelled(shop: App, ada: Visitor, tab
     assert done == [("cancel", {"id": first}, ADA), ("purge", {"id": second}, ADA), ("replay", {"id": first}, ADA)]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("column", ["error_class", "error_category"])
 def test_purging_a_group_without_an_error_spares_the_other_groups(
     shop: App, ada: Visitor, table: JobTable, column: str
@@ -480,6 +484,7 @@ def test_others_that_failed_like_this_have_the_same_error(
     assert "Dead 1 " in eve.text(path.replace("&amp;", "&"))
 
 
+@pytest.mark.sql
 def test_a_stray_space_in_a_name_selects_no_other_jobs(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2
     typo = "default "
@@ -491,6 +496,7 @@ def test_a_stray_space_in_a_name_selects_no_other_jobs(shop: App, ada: Visitor, 
     assert [queue.name for queue in shop.queues.list() if queue.paused_at] == [typo]
 
 
+@pytest.mark.sql
 def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2
     letters(shop, table, 3)
@@ -506,6 +512,7 @@ def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTabl
     assert (entry.action, entry.count, entry.by) == ("replay", 3, ADA)
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize(("action", "state"), [("cancel", "pending"), ("replay", "dead"), ("purge", "dead")])
 def test_an_action_touches_only_what_matched_at_its_preview_and_still_does(
     shop: App, ada: Visitor, table: JobTable, action: str, state: str
@@ -522,6 +529,7 @@ def test_an_action_touches_only_what_matched_at_its_preview_and_still_does(
     assert [row.id for row in table.rows() if row.state == state] == [matches_later, no_longer_matches, *newer]
 
 
+@pytest.mark.sql
 def test_a_preview_of_many_records_counts_those_that_match(
     shop: App, ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: D2, D4
@@ -560,6 +568,7 @@ def test_nothing_changes_without_a_selection(shop: App, ada: Visitor, table: Job
     assert table.states() == ["dead"]
 
 
+@pytest.mark.sql
 def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2, O5, T9
     assert "Queue default is paused" in ada.told(ada.post("/queues", action="pause", name="default"))
     assert [queue.name for queue in shop.queues.list() if queue.paused_at] == ["default"]

@@ -38,6 +38,7 @@ def accepts(dashboard: Any, cookie: str) -> bool:
     return Visitor(dashboard).get("/audit", cookie=f"rowlock_login={cookie}").status_code == 200
 
 
+@pytest.mark.sql
 def test_logout_ends_one_session_in_every_instance(start: Callable[..., App]) -> None:  # contract: D3
     first, second = start().dashboard(), start().dashboard()
     leaving, staying = Visitor(first), Visitor(first)

@@ -52,6 +52,7 @@ def link(visitor: Visitor, path: str, text: str) -> str:
     return html.unescape(address)
 
 
+@pytest.mark.sql
 def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> None:  # contract: D5, D3
     invoice = app.declared_jobs["shop.invoice"]
     id, _ = invoice.enqueue(4750, "Müller").id, invoice.enqueue(4751)
@@ -65,6 +66,7 @@ def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> 
     assert eve.get("/jobs?lock=a").status_code == 403
 
 
+@pytest.mark.sql
 @pytest.mark.usefixtures("no_time")
 def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> None:  # contract: O1
     for n in range(40):

@@ -33,6 +33,7 @@ def rows_of(visitor: Visitor) -> Rows:
     return rows
 
 
+@pytest.mark.sql
 def test_each_count_leads_to_its_jobs(app_factory: Callable[..., App], jobs: JobGroup) -> None:  # contract: D7
     seen: list[Rows] = []
 

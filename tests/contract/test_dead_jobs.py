@@ -34,6 +34,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_no_job_dies_quietly(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture, transactional: bool

@@ -20,6 +20,8 @@ from support.live import Live
 from support.visitor import Visitor, by_name
 from support.waiting import Signal, wait_until_async
 
+pytestmark = pytest.mark.sql("postgresql")
+
 THRICE: Any = {"max_attempts": 3, "timeout": 300}
 rest = pytest.mark.rest
 on_servers = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has one writer at a time")
@@ -545,6 +547,7 @@ def test_bad_options_are_refused(ping: Any, options: dict[str, Any], message: st
         ping.using(**options).enqueue()
 
 
+@pytest.mark.sql
 def test_a_successor_is_found_shown_and_reported(t: TestApp, index: Indexer) -> None:  # contract: O8
     def held() -> list[tuple[int | None, str]]:
         return [(each.job_id, each.summary) for each in t.app.status().problems if each.kind == "held_successor"]

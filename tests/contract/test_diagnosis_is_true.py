@@ -70,6 +70,7 @@ def shop(app_factory: Callable[..., App], database: Database) -> Shop:
     return Shop(app_factory, database, workers=4)
 
 
+@pytest.mark.sql
 async def test_a_job_gets_the_state_that_is_foretold(app_factory: Callable[..., App], database: Database) -> None:
     # contract: H4
     shop = Shop(app_factory, database, unknown_ms=0)
@@ -139,6 +140,7 @@ async def test_a_paused_or_unserved_queue_starts_nothing(shop: Shop) -> None:
         await shop.ended(unserved)
 
 
+@pytest.mark.sql
 async def test_as_many_jobs_start_first_as_are_said_to_be_ahead(
     app_factory: Callable[..., App], database: Database
 ) -> None:

@@ -30,7 +30,7 @@ from support.proxy import Proxy
 from support.urls import plain
 from support.waiting import wait_until_async
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
 
 APPROVAL = Signal[str]("approval")
 POSTGRESQL = ["psycopg", "psycopg-async", "psycopg2", "asyncpg", "asyncpg-pool"]

@@ -20,6 +20,8 @@ from rowlock.store.types import Clock, NewJob
 from support.databases import Database
 from support.jobtable import statements
 
+pytestmark = pytest.mark.sql("postgresql")
+
 AppFactory = Callable[..., App]
 MARIADB = pytest.mark.databases(
     "mariadb", "mysql", reason="S5: the others have neither modes nor packets, and one character set"

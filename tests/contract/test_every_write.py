@@ -22,6 +22,8 @@ from support.django_site import Site, all_drivers
 from support.drivers import connect, done
 from support.writes import Writes
 
+pytestmark = pytest.mark.sql("postgresql")
+
 SQLALCHEMY: dict[str, Callable[[Any], Any]] = {
     "session": Session,
     "scoped": lambda engine: scoped_session(sessionmaker(engine)),

@@ -30,6 +30,7 @@ def kept(db: Any, id_: int) -> list[FailedAttempt]:
     return db.run(last_of, id_, 100)
 
 
+@pytest.mark.sql
 def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
     # contract: S8
     holds = table.running(7, claimed_by="host:1")

@@ -75,6 +75,7 @@ def test_a_batch_waits_for_what_a_shared_job_adds(
     assert ends == {first.id: 4, second.id: 3}
 
 
+@pytest.mark.sql
 async def test_a_worker_warns_of_a_removed_limit_that_jobs_still_have(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:

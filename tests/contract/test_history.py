@@ -31,6 +31,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return app_factory()
 
 
+@pytest.mark.sql
 def test_counters_add_up_by_quarter_queue_and_job(migrated_database: Database) -> None:  # contract: D6
     with JobTable(migrated_database) as table:
         for minutes in (1, 13, 1, 30):
@@ -69,6 +70,7 @@ def test_the_last_hour_has_a_bucket_for_each_minute(migrated_database: Database)
     assert minutes == [slow, *[Counters()] * 56, both, Counters(), fast]
 
 
+@pytest.mark.sql
 def test_each_width_is_kept_as_long_as_a_chart_shows_it(app: App, engine: sa.Engine) -> None:  # contract: D6
     with TestApp(app, engine=engine) as t:
         for job, hours in (("now", 0), ("hours", 3), ("days", 48), ("weeks", 200)):

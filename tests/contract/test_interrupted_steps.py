@@ -399,6 +399,7 @@ def test_a_step_in_finally_hides_no_error_that_has_cancelled_a_step(shop: Shop, 
     assert (shop.run(id, 2), shop.calls, shop.t.jobs.get(id).error_class) == ("dead", ["bug"], "ExceptionGroup")
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize(
     ("then", "state", "calls"),
     [

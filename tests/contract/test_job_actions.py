@@ -48,6 +48,7 @@ def update(app: App, ids: list[int] | None = None, **values: Any) -> None:
     app.databases["default"].run(lambda conn, _db: conn.execute(statement).rowcount)
 
 
+@pytest.mark.sql
 def test_run_now_skips_the_wait_and_keeps_the_attempts(app: App) -> None:  # contract: O7, O6
     with TestApp(app) as case:
         due, later = send.enqueue("due").id, send.using(delay="1h").enqueue("later").id
@@ -77,6 +78,7 @@ async def test_the_replay_of_a_cancelled_job_respects_keys_and_future_times(app:
     assert await app.jobs.aget(first) == before
 
 
+@pytest.mark.sql
 def test_a_replay_selects_cancelled_jobs_only_by_id_or_state(app: App, engine: sa.Engine) -> None:  # contract: O7
     dead, *cancelled = (each.id for each in send.enqueue_many(list("abcd")))
     update(app, [dead], state="dead", error_category="failed")
@@ -146,6 +148,7 @@ def test_an_action_joins_the_callers_transaction(app: App, engine: sa.Engine, ac
         getattr(app.jobs, action)()
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("action", STATES)
 def test_a_job_that_stops_matching_during_a_change_is_skipped(
     app: App, action: str, monkeypatch: pytest.MonkeyPatch

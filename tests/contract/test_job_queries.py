@@ -29,6 +29,7 @@ def ended(table: JobTable, state: str, **columns: Any) -> int:
 # --- list -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_filters_work_alone_and_combined(app: App, table: JobTable) -> None:
     # contract: O1
     old = timedelta(days=3)

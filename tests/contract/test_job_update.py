@@ -38,6 +38,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return app_factory(jobs)
 
 
+@pytest.mark.sql
 def test_jobs_run_by_their_new_time_and_priority(app: App) -> None:  # contract: O7, O6
     with TestApp(app) as t:
         postponed, _, urgent = (send.enqueue(text).id for text in ("postponed", "plain", "urgent"))

@@ -136,6 +136,7 @@ def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[...
     assert second.got == [(old.id, V2("a", 2))]
 
 
+@pytest.mark.sql
 def test_accepted_fingerprints_are_announced_for_each_name(version: Callable[..., Version]) -> None:
     # contract: J10, S7, J4
     third = version(V3, name="print.new", aliases=("print", "press"), accepts=((V1, from_1), (V2, to_3)))
@@ -264,6 +265,7 @@ def test_records_of_the_old_name_run_under_the_new_one(version: Callable[..., Ve
     assert new.app.jobs.get(later.id).job == "new.name"
 
 
+@pytest.mark.sql
 def test_jobs_renamed_without_an_alias_stay_pending_with_one_warning(
     version: Callable[..., Version], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -148,6 +148,7 @@ def _in_connection(post: Post, engine: sa.Engine, options: dict[str, Any]) -> It
         assert connection.execute(sa.select(post.mails)).all() == []
 
 
+@pytest.mark.sql
 @everywhere("rows", file=[20], engine=[20], connection=[])
 def test_a_real_worker_runs_rows_to_their_end(post: Post, opened: Opened, rows: int) -> None:
     # contract: X1, X3
@@ -284,6 +285,7 @@ def test_attempts_end_in_the_dead_letter(post: Post, opened: Opened) -> None:
         assert [f.record.state for f in t.failures] == [State.PENDING]
 
 
+@pytest.mark.sql
 @everywhere("is_async", file=[True, False], engine=[True, False], connection=[False])
 def test_a_transactional_handler_commits_with_its_row(post: Post, opened: Opened, is_async: bool) -> None:
     # contract: X1, L8

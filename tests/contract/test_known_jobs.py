@@ -55,6 +55,7 @@ def announced(app: App) -> dict[str, Any]:
         return {row.job: row.announced_at for row in rows}
 
 
+@pytest.mark.sql
 def test_a_worker_announces_its_names_and_its_declared_jobs(
     app_factory: Callable[..., App], database_url: str
 ) -> None:  # contract: S7, J8

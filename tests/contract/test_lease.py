@@ -25,6 +25,8 @@ from support.databases import Database
 from support.jobtable import LEASE_MS, NOON, JobTable, failing
 from support.races import Blocker
 
+pytestmark = pytest.mark.sql("postgresql")
+
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
 KINDS = ("succeeded", "retry", "failed", "dead", "blocked", "snooze", "interrupted")
 ENDED = ("succeeded", "dead", "blocked", "cancelled")
@@ -307,6 +309,7 @@ def test_a_row_that_an_operator_holds_delays_only_its_own_renewal(jobs: JobTable
 # --- L7: expired leases -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_an_expired_record_is_claimed_again_with_a_new_token(jobs: JobTable) -> None:
     # contract: L7
     [id_] = jobs.add(max_attempts=3, key="k")
@@ -457,6 +460,7 @@ def test_only_a_dead_workers_leases_are_expired_early(jobs: JobTable) -> None:
     assert {row.state for row in jobs.rows([taken_over.id, other.id])} == {"running"}
 
 
+@pytest.mark.sql
 def test_a_dead_worker_stays_listed_until_its_leases_have_ended(jobs: JobTable) -> None:
     # contract: K9
     [hold] = jobs.running(claimed_by="host:1-a")

@@ -13,6 +13,8 @@ from support.databases import Database
 from support.live import Live
 from support.queue_tables import Queue
 
+pytestmark = pytest.mark.sql("postgresql")
+
 SQLITE = pytest.mark.databases("sqlite", reason="L5: elsewhere no lease has to cover the timeout")
 
 

@@ -24,7 +24,7 @@ from support.databases import Database
 from support.live import Live
 from support.waiting import wait_until_async
 
-pytestmark = pytest.mark.usefixtures("unhurried_claims")
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.usefixtures("unhurried_claims")]
 
 POLICY: Any = {"max_attempts": 3, "timeout": 30}
 
@@ -290,6 +290,7 @@ def test_an_operator_changes_a_limit_until_it_is_reset(case: TestApp, app: App, 
         case.limits.set("partner", rate=1)
 
 
+@pytest.mark.sql
 def test_a_rate_override_applies_only_with_a_declared_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F4
     app.limit("mail", rate=5, every="1m")

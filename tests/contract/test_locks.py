@@ -30,7 +30,7 @@ from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
 from support.live import Live
 
-pytestmark = pytest.mark.usefixtures("unhurried_claims")
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.usefixtures("unhurried_claims")]
 
 POLICY: Any = {"max_attempts": 3, "timeout": 30}
 
@@ -155,6 +155,7 @@ def test_a_paused_queue_and_future_records_wait(table: JobTable, case: TestApp) 
 # --- what happens to a record with a lock -------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_a_crash_frees_the_lock_when_the_lease_ends(table: JobTable) -> None:
     # contract: F4
     first, second = with_locks(table, "a", "a")

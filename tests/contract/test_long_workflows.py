@@ -241,6 +241,7 @@ def test_dedupe_holds_for_the_current_and_the_previous_run(shop: Shop) -> None: 
     assert (shop.calls, shop.count("rowlock_signal")) == ([1, 2, 3, 4, 1], 1)
 
 
+@pytest.mark.sql
 def test_retention_takes_earlier_runs_and_counts_from_the_last(shop: Shop) -> None:  # contract: U16
     t = shop.t
 
@@ -388,6 +389,7 @@ def test_a_later_attempt_never_shows_an_older_value(shop: Shop) -> None:  # cont
         checkout.published(Published[int]("stage"), id=id)
 
 
+@pytest.mark.sql
 def test_a_key_finds_the_active_job_or_else_the_newest(shop: Shop) -> None:  # contract: U17
     @shop.job()
     def checkout(ctx: Context, end: str) -> None:

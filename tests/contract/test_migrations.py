@@ -33,7 +33,7 @@ from support.databases import Database
 from support.forks import KILLED, die_after, ended, forked
 from support.waiting import BOUND, in_threads, wait_until
 
-pytestmark = [pytest.mark.rest, pytest.mark.core, pytest.mark.new_database]
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest, pytest.mark.core, pytest.mark.new_database]
 JOB = "rowlock_job"
 STEPS = (
     AddColumn(JOB, sa.Column("weight", sa.Integer)),

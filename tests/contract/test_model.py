@@ -68,6 +68,8 @@ from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, MS, Model, Record
 from support.races import Blocker
 
+pytestmark = pytest.mark.sql("postgresql")
+
 LEASES = {"a": 1_000, "b": 2_500}
 PROGRAM = {JobVersion(job, FINGERPRINT): Known((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)

@@ -109,6 +109,7 @@ def test_a_hook_declares_late_jobs(app_factory):
     assert seen == ["job"]
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("options", [{}, {"transactional": True}, {"keep_result": "1h"}], ids=str)
 def test_a_job_drops_its_arguments_when_it_succeeds(app_factory, options):
     # contract: Y8

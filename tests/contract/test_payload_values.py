@@ -25,6 +25,8 @@ from rowlock.testing import TestApp
 from support.databases import Database
 from support.own import OwnServer
 
+pytestmark = pytest.mark.sql("postgresql")
+
 AppFactory = Callable[..., App]
 NEPAL = timezone(timedelta(hours=5, minutes=45))
 INSTANT = datetime(2031, 2, 3, 4, 5, 6, 789_012, tzinfo=NEPAL)

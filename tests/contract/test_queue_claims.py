@@ -22,6 +22,8 @@ from support.live import Live
 from support.queue_tables import FORMS, WHOLE_SECONDS, Hand, Queue, skip_missing
 from support.races import Blocker
 
+pytestmark = pytest.mark.sql("postgresql")
+
 AN_HOUR = timedelta(hours=1)
 
 

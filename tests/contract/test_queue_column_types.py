@@ -21,7 +21,7 @@ from support.live import Live
 from support.queue_tables import FORMS, WHOLE_SECONDS, Instant, Queue, claim_of, skip_missing
 from support.waiting import wait_until_async
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
 
 
 @pytest.fixture(params=FORMS)

@@ -76,6 +76,7 @@ async def test_the_status_column_records_the_outcome(live: Live, form: str, capl
         assert [record.attempt for record in hand.take(5)] == [1]
 
 
+@pytest.mark.sql
 async def test_a_dead_row_unblocks_its_fifo_group(live: Live, form: str) -> None:
     # contract: Q9, Q12
     mail = Queue(live, form, "group", "status", "attempt", key="{id}")

@@ -85,6 +85,7 @@ async def test_all_claim_forms_give_the_same_result(live: Live, form: str) -> No
     assert {row.body: row.attempt for row in mail.rows(letters)} == dead
 
 
+@pytest.mark.sql
 async def test_finished_rows_get_a_timestamp_and_dead_rows_change_group(live: Live, form: str) -> None:
     # contract: Q1, Q5, Q6, C4
     mail = Queue(live, form, "attempt", "run_at", "group", "processed_at", attempt_from=0)
@@ -199,6 +200,7 @@ def aware(at: datetime) -> datetime:
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at
 
 
+@pytest.mark.sql
 async def test_a_row_that_cannot_be_written_to_stops_no_other(live: Live, form: str) -> None:
     # contract: C5, K2
     full = sa.CheckConstraint("attempt < 7", name="few_attempts")

@@ -16,7 +16,7 @@ from support.queue_tables import FORMS, Queue, skip_missing
 from support.races import Blocker
 from support.waiting import wait_until_async, work_for
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
 
 KINDS = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 

@@ -99,6 +99,7 @@ def test_a_replayed_job_that_is_not_due_shows_its_last_error(app: App, table: Jo
     assert "it was replayed after it had ended (failed: builtins.TimeoutError: x)" in app.jobs.explain(id_).sentence
 
 
+@pytest.mark.sql
 def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> None:  # contract: O2
     [running] = [hold.id for hold in table.running()]
     ended = {state: dead(table, state=state)[0] for state in ("succeeded", "cancelled")}
@@ -119,6 +120,7 @@ def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> N
     assert table.rows() == before
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("what", ["replay", "purge"])
 @pytest.mark.foundation("Dead jobs leave only by replay or purge")
 def test_jobs_are_selected_by_filter(app: App, table: JobTable, what: str) -> None:  # contract: O2, O1

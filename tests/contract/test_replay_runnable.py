@@ -47,6 +47,7 @@ def test_a_known_job_is_released_intact(app: App, table: JobTable, category: str
     assert app.jobs.get(id_).attempt == 2
 
 
+@pytest.mark.sql
 def test_it_takes_a_filter_or_all_jobs(app: App, table: JobTable) -> None:  # contract: O3
     first = blocked(table, 3, queue="a")
     second = blocked(table, 2, queue="b", job="mail")

@@ -233,6 +233,7 @@ def test_strange_and_large_results_come_back_as_they_were(case: TestApp, jobs: J
 # --- the settlement -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_the_holder_writes_result_and_success_atomically(table: JobTable) -> None:
     # contract: P1 L1
     first, lost, plain = table.running(3)

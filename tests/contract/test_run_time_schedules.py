@@ -241,6 +241,7 @@ def test_deleting_a_missing_schedule_blocks_no_other_put(app: App, ping: Any, en
 # --- other versions of the program ------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 async def test_broken_schedules_are_reported_stop_no_other_and_recover(
     shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

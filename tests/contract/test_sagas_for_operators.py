@@ -126,6 +126,7 @@ def test_a_page_offers_what_works(shop: Shop, ids: dict[str, int], ada: Visitor)
     assert "compensate" in offered(ada, "/failures")
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("max_dry_run", [0, 1_000])
 def test_a_preview_counts_only_what_will_change(
     shop: Shop, ids: dict[str, int], ada: Visitor, monkeypatch: pytest.MonkeyPatch, max_dry_run: int
@@ -150,6 +151,7 @@ def test_a_preview_counts_only_what_will_change(
     assert (job.state, job.compensation) == ("cancelled", "done")
 
 
+@pytest.mark.sql
 @pytest.mark.usefixtures("ids")
 def test_a_bulk_command_says_how_many_jobs_it_skips(cli: Any) -> None:  # contract: U18
     for command, skipped in [

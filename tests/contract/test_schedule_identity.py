@@ -131,6 +131,7 @@ def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> N
 # --- earlier names (T15) ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 async def test_a_renamed_schedule_runs_once_in_a_deploy_and_a_rollback(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:

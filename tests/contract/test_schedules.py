@@ -125,6 +125,7 @@ def test_a_new_schedule_does_not_backfill(office: Office) -> None:
     assert office.ran == [("tick", at("01 12:01"))]
 
 
+@pytest.mark.sql
 def test_a_record_is_due_at_its_minute_and_has_the_jobs_policy(office: Office) -> None:
     # contract: T5, S2, R7 (the width of a stored minute)
     tick = office.schedule("30 12 * * *", queue="cron", priority=7, max_attempts=9, timeout=2.5)
@@ -468,6 +469,7 @@ def test_programs_of_both_names_enqueue_each_run_once(office: Office) -> None:
     assert {row.job for row in office.rows()} == {"old", "new"}
 
 
+@pytest.mark.sql
 def test_skip_sees_the_occurrence_that_was_made_under_the_earlier_name(office: Office) -> None:
     # contract: J4, T6
     tick = office.schedule("* * * * *", "old", overlap="skip")

@@ -28,6 +28,7 @@ def ids(app: App, **filter: Any) -> list[int]:
     return sorted(each.id for each in app.jobs.list(**filter).items)
 
 
+@pytest.mark.sql
 def test_pending_jobs_are_due_retrying_or_scheduled(app: App, table: JobTable) -> None:  # contract: O1
     later = table.now() + timedelta(hours=1)
     due = table.add(2) + table.add(attempt=1)
@@ -65,6 +66,7 @@ def test_search_ignores_case_and_has_no_wildcards(app: App) -> None:  # contract
     assert ids(app, search="9" * 200) == []
 
 
+@pytest.mark.sql
 def test_search_reads_only_permitted_columns(app: App, table: JobTable) -> None:  # contract: O1, D3
     public = [table.add(**{name: "a.Needle:x"})[0] for name in ("job", "key", "error_class")]
     private = [table.add(**{name: '"needle"'})[0] for name in ("payload", "error_summary", "lock_name")]
@@ -78,6 +80,7 @@ def test_search_reads_only_permitted_columns(app: App, table: JobTable) -> None:
             app.jobs.cancel(**wrong)
 
 
+@pytest.mark.sql
 def test_filters_for_worker_age_and_batch(app: App, table: JobTable) -> None:  # contract: O1
     old = table.add(claimed_by="web-1:7", created_at=table.now() - timedelta(days=2))
     post = app.declared_jobs["shop.post"]

@@ -18,7 +18,7 @@ from support.databases import Database
 from support.jobtable import NOON, JobTable, failing, statements
 from support.races import Blocker
 
-pytestmark = pytest.mark.core
+pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.core]
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L6: SQLite has no row locks")
 SETTLED, LOST, BUSY = SettleResult.SETTLED, SettleResult.LOST, SettleResult.BUSY
 

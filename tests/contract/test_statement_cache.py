@@ -15,6 +15,7 @@ from rowlock.testing import TestApp
 pytestmark = pytest.mark.own_statement_cache
 
 
+@pytest.mark.sql
 def test_other_ids_add_nothing_to_the_cache(engine: sa.Engine, migrated_database: object) -> None:
     app = App("sqlite:////nowhere/at/all.db", max_attempts=2, timeout=30)
 

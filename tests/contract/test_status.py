@@ -62,6 +62,7 @@ def kinds(app: App, **options: Any) -> dict[str, bool]:
     return {each.kind: each.needs_attention for each in app.status(**options).problems}
 
 
+@pytest.mark.sql
 async def test_every_view_reports_an_outage_the_same_way(
     app: App, table: JobTable, database: Database, tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: O8, D1
@@ -118,6 +119,7 @@ def test_a_few_failures_need_no_attention(app: App, table: JobTable) -> None:  #
     assert kinds(app) == {"retrying": False}
 
 
+@pytest.mark.sql
 def test_a_held_lock_and_an_unknown_signature_name_a_job(app: App, table: JobTable) -> None:  # contract: O8
     heartbeat(app)
     [holder] = table.running(**CHARGE, lock_name="ann@example.com")
@@ -262,6 +264,7 @@ def test_a_limit_or_lock_that_holds_jobs_back_is_named(app: App, table: JobTable
     assert ("Limit 'bank' is set to 0", False) in said()
 
 
+@pytest.mark.sql
 def test_a_limit_is_not_blamed_for_jobs_that_no_worker_serves(app: App, table: JobTable) -> None:  # contract: O8
     execute(app, schema.limit.insert().values(name="bank", concurrency=2))
     park(app, table, 2, limit="bank")

@@ -52,6 +52,7 @@ shop = pytest.fixture(open_shop)
 # --- steps ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sql
 def test_a_sleep_keeps_the_key_frees_lock_and_limit_and_outlives_expiry(shop: Shop) -> None:  # contract: U1, U6, U7
     t = shop.t
     t.app.limit("one", concurrency=1)
@@ -747,6 +748,7 @@ def test_an_attempt_reads_the_children_of_all_its_steps_together(shop: Shop, mon
     assert (order.result(id), members.call_count) == ([1, 2, 3, 4], 4)
 
 
+@pytest.mark.sql
 def test_every_end_of_a_child_wakes_the_parent(shop: Shop) -> None:  # contract: U10, U14
     t, late = shop.t, shop.day.using(delay="1h")
 
@@ -790,6 +792,7 @@ def test_status_reports_parents_that_wait_for_each_other(shop: Shop) -> None:  #
     ]
 
 
+@pytest.mark.sql
 def test_status_checks_all_parents(shop: Shop) -> None:  # contract: U14
     @shop.job()
     def order(ctx: Context, other: str) -> None:

@@ -160,6 +160,7 @@ def test_a_reader_waits_until_a_published_value_meets_its_condition(
         read(until=aread)
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("way", ["python", "command", "page"])
 def test_a_signal_that_doesnt_fit_is_discarded_alone(
     app_factory: Callable[..., App],
@@ -213,6 +214,7 @@ def test_a_signal_that_doesnt_fit_is_discarded_alone(
         ]
 
 
+@pytest.mark.sql
 def test_a_job_that_waits_is_called_waiting_everywhere(
     app_factory: Callable[..., App],
     jobs: JobGroup,

@@ -274,6 +274,7 @@ def test_a_compensated_child_can_be_restarted_for_a_parent_that_goes_on(shop: Sh
     assert (shop.run(id), shop.calls) == ("succeeded", ["charge", "refund", "charge", "ship"])
 
 
+@pytest.mark.sql
 def test_a_later_run_can_be_restarted_before_any_compensation(shop: Shop) -> None:  # contract: U22
     shop.broken = {0}
     id = declare_in_parts(shop, "run").enqueue(False).id

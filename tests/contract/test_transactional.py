@@ -26,6 +26,8 @@ from support.proxy import Proxy
 from support.races import Blocker
 from support.waiting import BOUND, wait_until, wait_until_async
 
+pytestmark = pytest.mark.sql("postgresql")
+
 KINDS = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 
 
@@ -176,6 +178,7 @@ async def test_a_timed_out_handler_is_rolled_back(
     assert receipts() == ["one 2"]
 
 
+@pytest.mark.sql
 @KINDS
 async def test_a_handler_that_lost_its_record_changes_nothing(
     live: Live, receipts: Callable[[], list[str]], is_async: bool

@@ -15,6 +15,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from rowlock import App, JobGroup
 from rowlock.errors import ConnectionTypeError, WrongDatabase
 
+pytestmark = pytest.mark.sql("postgresql")
+
 AppFactory = Callable[..., App]
 
 

@@ -21,6 +21,7 @@ def test_a_database_is_stored() -> None:
     assert VERSIONS
 
 
+@pytest.mark.sql
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda folder: folder.name)
 def test_waiting_work_survives_an_upgrade(
     version: Path, dialect: str, database_url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch

@@ -27,6 +27,8 @@ from support.databases import Database
 from support.urls import plain
 from support.waiting import BOUND, Signal, wait_until_async
 
+pytestmark = pytest.mark.sql("postgresql")
+
 SIGNALS = pytest.mark.databases("postgresql", "sqlite", reason="K4: the others can't tell a worker")
 POSTGRESQL = pytest.mark.databases("postgresql", reason="K4: the others have no notifications")
 NEVER_MS = 60_000

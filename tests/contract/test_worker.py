@@ -731,6 +731,7 @@ def secrets_in(records: list[logging.LogRecord], secret: str) -> list[str]:
     return found
 
 
+@pytest.mark.sql
 async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
     make: Callable[..., Live], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -299,6 +299,7 @@ if "worker" in sys.argv:
 """
 
 
+@pytest.mark.sql("postgresql")
 @pytest.mark.databases("sqlite", "postgresql", reason="Y3: a fork endangers SQLite's file locks, and any connection")
 def test_celery_forks_without_any_thread_or_connection_of_the_engine(shop):
     # contract: Y3

@@ -16,6 +16,7 @@ FAST = {"workers": 8, "poll_ms": 50}
 
 
 # contract: C4, L1, L7, R2, K2
+@pytest.mark.sql("postgresql")
 @pytest.mark.foundation("Delivery is at least once")
 def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(

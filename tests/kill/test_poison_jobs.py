@@ -35,6 +35,7 @@ FORMS = {"lease": "Lease(90)", "row lock": "RowLock()", "advisory lock": 'Adviso
 
 
 # contract: C5
+@pytest.mark.sql("postgresql")
 @pytest.mark.parametrize("held", ["jobs", *FORMS])
 def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     kill_kit, engine: sa.Engine, dialect: str, held: str

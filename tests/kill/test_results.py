@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import sqlalchemy as sa
 
 from support.kill import only_in_workers
@@ -29,6 +30,7 @@ def close(self, how):
 
 
 # contract: P1, L1
+@pytest.mark.sql("postgresql")
 def test_a_worker_that_dies_before_the_settlement_leaves_no_result(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(SOURCE, job={"poll_ms": 20})
     record = kit.module.count.enqueue().id

@@ -38,6 +38,7 @@ def kill(kit: KillKit, worker: Worker) -> None:
     worker.kill()
 
 
+@pytest.mark.sql("postgresql")
 @pytest.mark.databases("postgresql", "sqlite", reason="U4: test_steps.py runs the same statements on MySQL and MariaDB")
 @pytest.mark.parametrize("executor", ["thread", pytest.param("process", marks=pytest.mark.slow)])
 def test_a_job_that_is_killed_in_a_transaction_goes_on_there(

@@ -46,6 +46,7 @@ def busy(kill_kit: Any, jobs: int, source: str = WORK) -> tuple[Any, Any, list[E
 
 
 # contract: K1, C4, L1
+@pytest.mark.sql("postgresql")
 def test_jobs_of_a_dead_process_rerun_immediately(kill_kit, engine: sa.Engine) -> None:
     kit, supervisor, [first, second] = busy(kill_kit, 2)
     assert len({first.pid, second.pid, supervisor.pid}) == 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 
+import pytest
 import sqlalchemy as sa
 
 from support.story import Table
@@ -12,6 +13,7 @@ from support.waiting import wait_until
 
 
 # contract: L8, L1, L7
+@pytest.mark.sql("postgresql")
 def test_whatever_kills_a_worker_each_effect_happens_once(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         """

@@ -105,6 +105,7 @@ def status(port: int, path: str) -> int | None:
     return None
 
 
+@pytest.mark.sql("postgresql")
 @pytest.mark.parametrize(("dialect", "server"), CASES)
 def test_web_requests_can_enqueue(app: App, database: Database, engine: sa.Engine, tmp_path: Path, server: str) -> None:
     # contract: E8 E2 K4

@@ -14,6 +14,8 @@ import pytest
 
 SERVERS = ("postgresql", "mariadb", "mysql")
 DIALECTS = ("sqlite", *SERVERS)
+SQL_DIALECTS = ("postgresql", "mysql")
+"""Where a test marked `sql` runs, unless it names its servers. MariaDB shares the dialect of MySQL."""
 SUITES = ("main", "rest", "kill", "repeats", "slow")
 NOT_MAIN = ("kill", "races", "plans")  # folders
 
@@ -53,9 +55,8 @@ def _repeats(items: Sequence[pytest.Function]) -> set[pytest.Function]:
             stories[_story(item)].append(item)
     repeats = set()
     for cases in stories.values():
-        first = min(cases, key=_preference)
-        # A story that only MariaDB and MySQL have is about their dialect.
-        if dialect_of(first) not in {"mariadb", "mysql"} or len(cases) > 2:
+        if set(map(dialect_of, cases)) != {"mariadb", "mysql"}:  # otherwise the story is about their dialect
+            first = min(cases, key=_preference)
             repeats |= {case for case in cases if case is not first and not _depends_on_its_database(case)}
     return repeats
 
@@ -76,9 +77,11 @@ def _depends_on_its_database(item: pytest.Function) -> bool:
     dialect, folder = dialect_of(item), _folder(item)
     if dialect == "sqlite" and not _is(item, "slow"):
         return True
-    if folder == "races":
-        return dialect != "mysql" or _is(item, "core")  # MySQL locks as MariaDB does
-    return folder == "plans" or _is(item, "core") or _is(item, "sql") or _is(item, "main")
+    if folder == "races" and dialect != "mysql":  # MySQL locks as MariaDB does
+        return True
+    if (sql := item.get_closest_marker("sql")) and dialect in (sql.args or SQL_DIALECTS):
+        return True
+    return folder == "plans" or _is(item, "core") or _is(item, "main")
 
 
 def _can_be_main(item: pytest.Function) -> bool:

@@ -27,8 +27,7 @@ class Case:
         self.function = self.obj = function
         self.path = ROOT / "tests" / folder / "test_file.py"
         self.callspec = SimpleNamespace(params=parameters)
-        self.fixturenames = ["database"]
-        self.get_closest_marker = lambda name: name in marks
+        self.get_closest_marker = lambda name: getattr(pytest.mark, name).mark if name in marks else None
 
 
 def listed(file: str, pattern: str) -> set[str]:
@@ -37,7 +36,7 @@ def listed(file: str, pattern: str) -> set[str]:
 
 def test_every_case_is_in_a_suite_that_collects_its_folder() -> None:
     assert {path.parent.parent for path in (ROOT / "tests").rglob("test_*.py")} == {ROOT / "tests"}
-    marks = [(), ("core",), ("rest",), ("core", "rest"), ("slow",)]
+    marks = [(), ("core",), ("rest",), ("core", "rest"), ("slow",), ("sql",)]
     databases = [suites.DIALECTS, ("mariadb", "mysql"), (None,)]
     cases = [
         Case(test, *test[:2], dialect=dialect, variant=variant)
@@ -49,11 +48,34 @@ def test_every_case_is_in_a_suite_that_collects_its_folder() -> None:
     assert all(suites.has_cases_in(assigned[case], case.path.parent.name) for case in cases)
 
 
+@pytest.mark.parametrize(
+    ("folder", "marks", "databases", "form", "expected"),
+    [
+        ("contract", (), suites.DIALECTS, "lease", "main repeats repeats repeats"),
+        ("contract", (), suites.DIALECTS, "row lock", "main rest repeats repeats"),  # SQLite skips it
+        ("contract", (), suites.SERVERS, None, "rest repeats repeats"),
+        ("contract", (), ("mariadb", "mysql"), None, "rest rest"),
+        ("contract", ("sql",), suites.DIALECTS, None, "main rest repeats rest"),
+        ("contract", ("core",), suites.DIALECTS, None, "main main main main"),
+        ("contract", ("slow",), suites.DIALECTS, None, "slow repeats repeats repeats"),
+        ("races", (), suites.DIALECTS, None, "rest rest rest repeats"),
+        ("races", ("main",), suites.DIALECTS, None, "main main main main"),
+        ("plans", (), suites.DIALECTS, None, "rest rest rest rest"),
+        ("kill", (), suites.DIALECTS, None, "kill repeats repeats repeats"),
+    ],
+)
+def test_a_landing_has_each_story_once_and_where_its_database_matters(
+    folder: str, marks: tuple[str, ...], databases: tuple[str, ...], form: str | None, expected: str
+) -> None:
+    cases = [Case("test", folder, marks, dialect=dialect, form=form) for dialect in databases]
+    assert list(suites.assign(cases).values()) == expected.split()
+
+
 @pytest.mark.parametrize("suite", suites.SUITES)
 def test_make_runs_the_whole_suite(suite: str) -> None:
     command = ["make", "--dry-run", "--old-file=.venv/.installed", "test", f"SUITE={suite}"]
     shown = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
-    assert re.fullmatch(rf"\S+ -m pytest -n \d --dist loadfile --suite={suite}\s*", shown)
+    assert re.fullmatch(rf"\S+ -m pytest -n \d --dist \w+ --suite={suite}\s*", shown)
 
 
 def test_the_workflows_run_every_suite_and_every_version() -> None:

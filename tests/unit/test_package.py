@@ -22,9 +22,10 @@ def run(*command: str | Path, folder: Path) -> str:
 def test_a_wheel_works_in_a_new_environment(tmp_path: Path) -> None:
     run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", tmp_path, ROOT, folder=tmp_path)
     [wheel] = tmp_path.glob("rowlock-*.whl")
-    run(sys.executable, "-m", "venv", tmp_path / "new", folder=tmp_path)
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "new", folder=tmp_path)
     bin = tmp_path / "new" / "bin"
-    run(bin / "python", "-m", "pip", "install", "--quiet", wheel, folder=tmp_path)
+    pip = (sys.executable, "-m", "pip", "--python", bin / "python")
+    run(*pip, "install", "--quiet", "--no-compile", wheel, folder=tmp_path)
     assert "killed with SIGKILL" in run(bin / "rowlock", "demo", folder=tmp_path)
 
 
