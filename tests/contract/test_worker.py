@@ -537,9 +537,10 @@ async def test_an_operators_lock_delays_only_the_renewal_of_its_own_row(
             await wait_until_async(lambda: [event.id for event in live.told("lost")] == [held.id])
             operator.rollback()
         signals["go"].set()
-        await wait_until_async(lambda: len(live.told("settled")) == 3)
-        assert {event.id for event in live.told("settled")} == set(free)
-        # The lost one is moved on like any other.
+        # The rescuer ends the lost one, before or after the others.
+        await wait_until_async(lambda: len(live.told("settled")) == 4)
+        outcomes = {event.id: event.outcome for event in live.told("settled")}
+        assert outcomes == dict.fromkeys(free, "succeeded") | {held.id: "exhausted"}
         assert (await live.ended(held.id)).error_category == "attempts_exhausted"
 
 
