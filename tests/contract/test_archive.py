@@ -182,6 +182,7 @@ def test_a_reused_key_does_not_overwrite_the_archived_row(case: Case) -> None:
     assert [row[1] for row in everything(target, old)] == ["ä'1", "ä'2", "third"]
 
 
+@pytest.mark.rest
 def test_a_row_that_the_archive_refuses_blocks_no_other(case: Case) -> None:
     # contract: N3, N7
     t, source, target = case

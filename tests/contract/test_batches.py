@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Batch, BatchEnded, Context, Dead, JobGroup
 from rowlock.errors import ConnectionTypeError, EnqueueValueError, InvalidState, NotFound, WrongDatabase
+from rowlock.features.batches import sql as batches
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.batches.sql import EnqueuedCallback, keep_open
 from rowlock.store import schema
@@ -95,6 +96,20 @@ def test_the_callback_runs_once_after_all_jobs_end_in_any_state(case: TestApp, w
     case.advance(hours=9)
     case.drain()
     assert len(work.ends) == 1
+
+
+def test_a_second_worker_that_has_found_a_batch_ready_does_not_end_it_again(
+    case: TestApp, work: Work, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: P3
+    end = batches._end_together
+    monkeypatch.setattr(batches, "_end_together", lambda *args: [end(*args), end(*args)][0])
+    for outcome in ("ok", "dead"):
+        with case.app.batch(then=work.last) as batch:
+            work.work.using(batch=batch).enqueue(outcome)
+
+    case.drain()
+
+    assert sorted((each.succeeded, each.dead) for each in work.ends) == [(0, 1), (1, 0)]
 
 
 def test_an_empty_batch_ends_at_once(case: TestApp, work: Work) -> None:
@@ -319,7 +334,7 @@ def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestAp
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="P3: on SQLite, nobody else can write meanwhile")
-@pytest.mark.main
+@pytest.mark.core
 def test_a_batch_waits_for_a_transaction_that_adds_to_it(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:

@@ -1000,6 +1000,8 @@ def test_sagas_that_compensate_together_each_end_in_their_own_way(
         CANCELLED,
         ("dead", "rejected", "done"),
     ]
+    assert [step.status for step in sagas.t.app.steps.get(waiting).steps] == ["outstanding", "done"] * 2 + ["waiting"]
+    assert sagas.shop.count("rowlock_job WHERE compensation = 'done' AND checkpoint_at = finished_at") == 2
     for name, calls in {"stuck": BEGUN, "waiting": BEGUN, "cancelled": UNDONE, "rejected": UNDONE}.items():
         assert [call.split()[1] for call in sagas.calls if call.startswith(name)] == calls
 
@@ -1022,3 +1024,19 @@ def test_no_compensation_starts_while_a_child_on_any_page_is_running(sagas: Saga
 
     sagas.shop.execute(f"UPDATE rowlock_job SET lease_expires_at = created_at WHERE {child}")
     assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
+
+
+@only_logic
+def test_a_worker_cancels_no_children_of_a_parent_that_was_replayed_meanwhile(shop: Shop) -> None:  # contract: U11
+    @shop.job()
+    def parent(ctx: Context) -> None:
+        ctx.child("day", shop.day.using(delay="1d").prepare(1))
+
+    db, ids = shop.t.databases["default"], [parent.enqueue().id for _ in range(2)]
+    shop.t.drain()
+    shop.t.jobs.cancel(ids=ids)
+    found, _ = db.run(cancelling.cancelled_parents, 0)
+    shop.t.jobs.replay(ids[0])
+
+    assert [db.run(cancelling.cancel_children, each, 0).is_done for each in sorted(found)] == [False, True]
+    assert [shop.count(f"rowlock_job WHERE job = 'day' AND state = '{s}'") for s in ("pending", "cancelled")] == [1, 1]

@@ -15,6 +15,7 @@ from rowlock.features.expiry import sql
 from rowlock.features.expiry.expirer import Expirer
 from rowlock.testing import TestApp
 from support.databases import Database
+from support.jobtable import NOON, JobTable
 from support.live import Live
 from support.visitor import Visitor, by_name
 
@@ -77,6 +78,18 @@ def test_a_running_attempt_finishes_but_none_follows(t: TestApp, jobs: JobGroup,
     job = send.enqueue()
     assert t.drain() == 1
     assert t.jobs.get(job.id).state == state
+
+
+def test_only_jobs_that_are_still_expired_under_their_lock_are_cancelled(migrated_database: Database) -> None:
+    # contract: E11
+    with JobTable(migrated_database) as jobs:
+        [expired] = jobs.add(expires_at=NOON, error_category="failed", error_class="Old", error_summary="old")
+        [extended], [claimed] = jobs.add(expires_at=NOON + timedelta(microseconds=1)), jobs.running(expires_at=NOON)
+
+        moved = jobs.db.run(sql._cancel, [expired, extended, claimed.id], NOON)
+
+        assert ([each.id for each in moved], jobs.states()) == ([expired], ["cancelled", "pending", "running"])
+        assert (jobs.row(expired).error_class, jobs.row(expired).error_summary) == (None, None)
 
 
 def test_a_replay_removes_the_expiry(t: TestApp, jobs: JobGroup) -> None:

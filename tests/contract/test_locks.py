@@ -19,6 +19,7 @@ from rowlock.errors import DatabaseUnavailable, DeclarationError, EnqueueValueEr
 from rowlock.model.settlement import State
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
+from rowlock.store.admin.limits import declare
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import leases, limited
 from rowlock.store.jobs.known_jobs import block_unknown
@@ -133,6 +134,22 @@ def test_locked_and_plain_records_have_one_order(table: JobTable) -> None:
     assert take(table, 1) == []
     assert [record.id for record in table.claim(1)] == [fifth]
     assert take(table, 1) == [sixth]
+
+
+@pytest.mark.core
+def test_two_workers_share_each_rate_and_each_concurrency(table: JobTable) -> None:
+    # contract: F2
+    app = App("sqlite:///unused.db")
+    app.limit("rate", rate=3, every="1m")
+    app.limit("two", concurrency=2)
+    table.db.run(declare, app.declared_limits.values())
+    rated, bounded = (table.add(4, wait_key=LIMITED, limit_name=name) for name in ("rate", "two"))
+
+    assert take(table, 2) == rated[:2]
+    assert take(table, 2) == [rated[2], bounded[0]]
+    assert take(table, 9) == [bounded[1]]
+    table.clock.move(minutes=1)
+    assert take(table, 9) == [rated[3]]
 
 
 def test_a_paused_queue_and_future_records_wait(table: JobTable, case: TestApp) -> None:
@@ -417,14 +434,14 @@ def test_test_apps_in_a_transaction_dont_wait_for_each_other(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
-@pytest.mark.main
+@pytest.mark.core
 def test_a_locked_row_blocks_no_other_job(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, F2, C2
-    first, second, other = with_locks(table, "a", "a", "b")
+    first, second, other, last = with_locks(table, "a", "a", "b", "c")
     with engine.begin() as connection:
         connection.execute(sa.select(schema.job.c.id).where(schema.job.c.id == first).with_for_update())
-        assert take(table, 1) == [second]
-        assert take(table, 5) == [other]
+        assert take(table, 2) == [second, other]
+        assert take(table, 5) == [last]
     table.change(second, state="succeeded", finished_at=table.now())
     assert take(table, 5) == [first]
 

@@ -527,6 +527,7 @@ def row_of(state: str, compensation: str | None, hold: str | None) -> dict[str, 
     }
 
 
+@pytest.mark.rest
 def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contract: L1
     [id_], accepted = jobs.add(), set[Any]()
     states, holds = (*ACTIVE, *STOPPED, "succeeded", "cancelled"), (None, "debounce", "children", "compensation", "x")

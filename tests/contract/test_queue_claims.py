@@ -126,9 +126,7 @@ def test_a_stale_settlement_changes_nothing(live: Live, form: str, database: Dat
     assert (mail.bodies(), mail.bodies(letters)) == (["c"], ["b"])
 
 
-@pytest.mark.main
-@pytest.mark.databases("sqlite", "postgresql", reason="Q8: MySQL gets the same statements as PostgreSQL")
-@pytest.mark.parametrize("roles", [(), ("token",)], ids=["the deadline is the token", "token"])
+@pytest.mark.parametrize("roles", [(), pytest.param(("token",), marks=pytest.mark.main)], ids=["no token", "token"])
 def test_a_renewal_and_a_settlement_change_only_the_rows_that_are_still_held(live: Live, roles: tuple[str]) -> None:
     # contract: Q8, L1, L4, L6
     mail = Queue(live, "lease", "attempt", "run_at", *roles)
@@ -210,6 +208,7 @@ def test_only_the_head_of_a_fifo_group_runs(live: Live, form: str) -> None:
     assert sorted(mail.bodies()) == ["a0", "a2", "b1", "b2", "c2", "c3"]
 
 
+@pytest.mark.rest
 def test_rows_of_one_partition_do_not_overlap_in_a_process(live: Live, form: str) -> None:
     # contract: Q9, C3
     mail = Queue(live, form, "partition", "attempt")
@@ -330,6 +329,7 @@ def test_the_latest_holder_owns_a_lease_with_an_equal_deadline(live: Live, datab
     assert mail.rows() == []
 
 
+@pytest.mark.rest
 def test_a_retried_row_sorts_after_older_due_rows(live: Live, form: str) -> None:
     # contract: C2, Q5, R6
     mail = Queue(live, form, "run_at", "attempt")

@@ -245,6 +245,7 @@ def test_an_override_of_a_table_without_a_life_cycle_is_a_violation(
     assert "forever" in record
 
 
+@pytest.mark.rest
 def test_stale_version_sets_are_swept(case: TestApp) -> None:
     # contract: N3, S7
     row = {"job": "März", "fingerprint": "f", "lease_ms": 1}
@@ -257,6 +258,7 @@ def test_stale_version_sets_are_swept(case: TestApp) -> None:
         assert conn.scalars(sa.select(schema.version_set.c.set_id)).all() == ["2"]
 
 
+@pytest.mark.rest
 def test_old_announcements_are_swept(case: TestApp) -> None:
     # contract: N3, S7
     rows = [
@@ -281,12 +283,14 @@ def test_audit_entries_are_kept_for_ninety_days(case: TestApp) -> None:
     assert case.sweep().swept == 2
 
 
+@pytest.mark.rest
 async def test_a_sweep_from_a_coroutine(case: TestApp) -> None:
     # contract: X1
     add(case, "succeeded", age=8 * DAY, ended=DAY)
     assert (await case.asweep()).swept == 1
 
 
+@pytest.mark.rest
 def test_a_sweep_emits_one_event_per_table(case: TestApp) -> None:
     # contract: H2, N8
     told: list[Any] = []

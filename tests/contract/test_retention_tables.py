@@ -122,6 +122,7 @@ def test_an_infinite_time_fails_nothing(case: TestApp, engine: sa.Engine) -> Non
 
 
 @pytest.mark.databases("sqlite", reason="N3: elsewhere a column has what its type says")
+@pytest.mark.rest
 def test_an_invalid_timestamp_keeps_only_its_own_row(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3
     made = plain()
@@ -281,6 +282,25 @@ def test_a_ttl_counts_from_its_own_column(case: TestApp, engine: sa.Engine) -> N
 # --- guards -----------------------------------------------------------------------------------------------------------
 
 
+def test_a_row_that_was_changed_after_it_was_found_stays(case: TestApp, engine: sa.Engine) -> None:
+    # contract: N3
+    made = plain()
+    made.create(engine)
+    rows_of_ages(engine, made, 9 * DAY, 9 * DAY)
+    case.app.lifecycle(made, Lifecycle("transient", retention=Retention("7d")))
+    new = stamp(engine, HOUR, made.c.created_at)
+
+    @case.app.retention_guard(made)
+    def touch_the_first(rows: Sequence[Any]) -> Sequence[Any]:
+        with engine.begin() as conn:
+            conn.execute(made.update().where(made.c.id == 1).values(created_at=new))
+        return rows
+
+    report = case.sweep()
+
+    assert (values(engine, made.c.id), report.swept, report.skipped) == ([1], 1, 1)
+
+
 def test_vetoed_rows_do_not_starve_those_behind_them(case: TestApp, engine: sa.Engine) -> None:
     # contract: N6
     made = plain()
@@ -415,6 +435,7 @@ def test_foreign_keys_are_enforced_on_every_database(case: TestApp, engine: sa.E
     assert values(engine, made.metadata.tables["going"].c.id) == [1]
 
 
+@pytest.mark.rest
 def test_a_table_that_fails_does_not_stop_the_others(case: TestApp, engine: sa.Engine) -> None:
     # contract: N8
     gone, odd, fine = plain("a_gone"), plain("b_odd", sa.Column("missing", sa.Integer)), plain("c_fine")

@@ -499,8 +499,7 @@ def test_an_expired_run_does_not_take_the_place_of_a_later_one(shop: Shop, minut
     assert [row.error_category for row in shop.rows()] == [None, None, "expired", "expired"]
 
 
-@pytest.mark.main
-@pytest.mark.databases("sqlite", "postgresql", "mariadb", reason="T5: MySQL gets the same statements as MariaDB")
+@pytest.mark.core
 def test_schedules_that_are_due_together_each_keep_their_own_rules(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: T5, T6, T10
     monkeypatch.setattr(dispatch, "BATCH_SIZE", 5)
@@ -530,6 +529,8 @@ def test_schedules_that_are_due_together_each_keep_their_own_rules(shop: Shop, m
         assert rows[name].job_ids == [job.id for job in reversed(own)], name
         assert rows[name].last_run_at == (own[-1].run_at if own else None), name
         assert {job.queue for job in own} <= {"other" if name == "queue" else "default"}, name
+    with shop.engine.connect() as conn:
+        assert conn.scalar(sa.select(sa.func.max(sql.c.max_job_id))) == jobs[-1].id
     assert {name: rows[name].next_at for name in minutes} == {
         name: START + timedelta(minutes=6 if name == "even" else 5) for name in minutes
     }

@@ -142,6 +142,17 @@ def test_a_lease_that_expires_during_the_claim_is_not_settled(
         assert jobs.states() == ["running"]
 
 
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L6: SQLite has no row locks")
+def test_a_claim_skips_the_settlement_of_a_locked_row(table: JobTable, database: Database) -> None:
+    # contract: L6
+    (locked, free), pending = table.running(2, lease=timedelta(hours=1)), table.add()
+    with Blocker(database) as other:
+        other.lock_row("rowlock_job", id=locked.id)
+        successes = [success(*each[:2]) for each in (locked, free)]
+        claimed, settled = table.db.run(settle_and_claim, table.source(), 1, Admit.ONE, successes)
+    assert ([record.id for record in claimed], settled) == (pending, {free.id})
+
+
 @pytest.mark.databases("mariadb", "mysql", reason="L6: only InnoDB locks index entries")
 def test_a_claim_skips_the_settlement_of_a_job_whose_key_is_locked(migrated_database: Database) -> None:
     # contract: L6
@@ -163,6 +174,6 @@ def test_a_claim_skips_the_settlement_of_a_job_whose_key_is_locked(migrated_data
 @pytest.mark.databases("sqlite", "mariadb", "mysql", reason="L6: PostgreSQL leaves the rest to the next claim")
 def test_suspects_in_front_do_not_shorten_a_claim(table: JobTable) -> None:
     # contract: L6
-    suspects, others = table.add(2, attempt=1, suspicion=1), table.add(1)
+    suspects, others = table.add(2, attempt=1, suspicion=1), table.add(3)
     claimed, _ = table.db.run(settle_and_claim, table.source(), 2, Admit.ONE, [])
-    assert [record.id for record in claimed] == [suspects[0], *others]
+    assert [record.id for record in claimed] == [suspects[0], others[0]]

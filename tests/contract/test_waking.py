@@ -16,8 +16,6 @@ from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.races import Blocker
 
-pytestmark = pytest.mark.core
-
 LATER = NOON + timedelta(days=1)
 
 
@@ -40,6 +38,7 @@ def due(jobs: JobTable) -> list[int]:
     return [row.id for row in jobs.rows() if row.run_at == NOON]
 
 
+@pytest.mark.core
 def test_a_signal_wakes_only_its_idle_job_and_stays_new_for_a_busy_one(jobs: JobTable, database: Database) -> None:
     # contract: U9
     waits, waits_for_other, has_waited, locked = (jobs.add(run_at=LATER, queue=queue)[0] for queue in "abcd")

@@ -150,7 +150,7 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
         assert wait.result.result(10) is (ends == "was renewed")
 
 
-@pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls back"])
+@pytest.mark.parametrize("how", ["changes it", pytest.param("only locks it", marks=pytest.mark.main), "rolls back"])
 def test_a_renewal_counts_the_lease_from_the_end_of_the_lock_wait(jobs: JobTable, database: Database, how: str) -> None:
     # contract: L2
     [hold] = jobs.running(lease=timedelta(minutes=1))

@@ -58,6 +58,7 @@ def test_a_record_that_is_replayed_between_check_and_deletion_survives(table: Jo
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C7: on SQLite one transaction writes at a time")
+@pytest.mark.main
 def test_a_row_that_somebody_holds_is_skipped_and_waited_for_by_nobody(table: JobTable, database: Database) -> None:
     # contract: N3, L2
     table.add(2_000, state="dead", finished_at=table.now())  # MariaDB reads a table of five rows whole, and waits
@@ -108,6 +109,7 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
 
 
 @pytest.mark.main
+@pytest.mark.databases("sqlite", reason="N3: test_sweeper.py tests the lease on each database")
 def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)

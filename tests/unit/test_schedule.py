@@ -9,8 +9,8 @@ import pytest
 
 from rowlock import App, Context, Cron, Every, JobGroup
 from rowlock.errors import DeclarationError
-from rowlock.features.schedules.catch_up import Plan, plan
-from rowlock.features.schedules.schedule import Schedule, read_schedule
+from rowlock.features.schedules.catch_up import Plan, plan, with_backlog
+from rowlock.features.schedules.schedule import Schedule, read_schedule, schedule_of
 
 POLICY: dict[str, Any] = {"max_attempts": 3, "timeout": 30}
 MINUTE = timedelta(minutes=1)
@@ -161,3 +161,18 @@ def test_count_is_the_number_of_minutes() -> None:
             until = after + timedelta(minutes=rng.randint(0, 5_000))
             assert cron.count(after, until) == len(list(cron.between(after, until)))
     assert Cron("* * * * *").count(NOON, NOON + timedelta(days=36_500)) == 36_500 * 1_440
+
+
+def test_a_clock_behind_the_cursor_does_not_move_it_back() -> None:  # contract: T5
+    minutely = schedule_of("* * * * *", {}, where="")
+    assert plan(minutely, NOON, NOON - 5 * MINUTE) == Plan([], NOON, NOON + MINUTE, 0)
+
+
+@pytest.mark.parametrize(("catch_up", "kept"), [("all", [9, 2]), ("latest", [2]), ("none", [])])
+def test_each_run_of_a_backlog_is_kept_by_its_own_age(catch_up: str, kept: list[int]) -> None:  # contract: T6, T10
+    options = {"catch_up": catch_up} | ({"catch_up_max": "10m"} if catch_up == "all" else {})
+    backlog = [NOON - n * MINUTE for n in (10, 9, 2)]
+
+    planned = with_backlog(schedule_of("@yearly", options, where=""), backlog, Plan([], NOON, None, 1))
+
+    assert (planned.times, planned.missed) == ([NOON - n * MINUTE for n in kept], 4 - len(kept))
