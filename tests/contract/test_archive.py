@@ -200,6 +200,7 @@ def test_a_row_that_the_archive_refuses_blocks_no_other(case: Case) -> None:
     assert 5 not in values(target, old.c.id)
 
 
+@pytest.mark.rest
 def test_retention_guards_run_before_rows_are_archived(case: Case) -> None:
     # contract: N6, N7
     t, source, target = case

@@ -422,7 +422,7 @@ def just_before(jobs: JobTable, words: str, change: Callable[[], object]) -> Ite
         sa.event.remove(engine, "before_cursor_execute", look)
 
 
-@pytest.mark.parametrize("step", ["rescue", pytest.param("fail_exhausted", marks=pytest.mark.main)])
+@pytest.mark.parametrize("step", ["rescue", "fail_exhausted"])
 def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Engine, step: str) -> None:
     # contract: L1
     if step == "rescue":

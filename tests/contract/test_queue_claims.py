@@ -126,7 +126,7 @@ def test_a_stale_settlement_changes_nothing(live: Live, form: str, database: Dat
     assert (mail.bodies(), mail.bodies(letters)) == (["c"], ["b"])
 
 
-@pytest.mark.parametrize("roles", [(), pytest.param(("token",), marks=pytest.mark.main)], ids=["no token", "token"])
+@pytest.mark.parametrize("roles", [(), ("token",)], ids=["no token", "token"])
 def test_a_renewal_and_a_settlement_change_only_the_rows_that_are_still_held(live: Live, roles: tuple[str]) -> None:
     # contract: Q8, L1, L4, L6
     mail = Queue(live, "lease", "attempt", "run_at", *roles)
@@ -183,6 +183,7 @@ def test_a_running_row_stays_held_when_its_key_changes(live: Live) -> None:
         assert hand.end(records) == [SettleResult.SETTLED]
 
 
+@pytest.mark.rest
 def test_only_the_head_of_a_fifo_group_runs(live: Live, form: str) -> None:
     # contract: Q9, C2
     mail = Queue(live, form, "group", "priority", "run_at", "attempt")
