@@ -530,8 +530,8 @@ def test_schedules_that_are_due_together_each_keep_their_own_rules(shop: Shop, m
         assert rows[name].last_run_at == (own[-1].run_at if own else None), name
         assert {job.queue for job in own} <= {"other" if name == "queue" else "default"}, name
     with shop.engine.connect() as conn:
-        highest = {row.name: row.max_job_id for row in conn.execute(schema.schedule.select())}
-    assert all(highest[name] >= rows[name].last_id for name in minutes)
+        highest = {row.id: row.max_job_id for row in conn.execute(schema.schedule.select())}
+    assert all(highest[rows[name].id] >= rows[name].last_id for name in minutes)
     assert {name: rows[name].next_at for name in minutes} == {
         name: START + timedelta(minutes=6 if name == "even" else 5) for name in minutes
     }
