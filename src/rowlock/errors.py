@@ -65,7 +65,8 @@ class EnqueueBusy(RowlockError):
 class TransactionConflict(RowlockError):
     """The caller's transaction met a deadlock or a serialization failure, or tried to replace a running job.
 
-    Roll back, and run the whole transaction again.
+    It is also raised for a change of a job that the transaction's snapshot hides. Roll back, and run the whole
+    transaction again.
     """
 
 

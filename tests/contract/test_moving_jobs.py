@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, Published, Signal
-from rowlock.errors import InvalidState
+from rowlock.errors import InvalidState, NotFound, TransactionConflict
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.steps import cancelling, children
 from rowlock.store.admin import bulk, by_state
@@ -140,6 +140,63 @@ def test_a_cancel_of_pending_jobs_spares_one_that_started_after_the_snapshot(
         conn.exec_driver_sql("SELECT count(*) FROM rowlock_job")
         rival.move(id, RUNNING)
         assert app.jobs.cancel(state="pending", connection=conn).count == 0
+
+
+has_snapshots = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O9: SQLite has no REPEATABLE READ")
+
+
+@contextmanager
+def snapshot(rival: Rival) -> Iterator[sa.Connection]:
+    with rival.engine.connect().execution_options(isolation_level="REPEATABLE READ") as conn, conn.begin():
+        conn.exec_driver_sql("SELECT count(*) FROM rowlock_job")
+        yield conn
+
+
+@has_snapshots
+def test_a_change_doesnt_miss_a_named_job_that_is_newer_than_the_snapshot(app: App, order: Any, rival: Rival) -> None:
+    # contract: O9
+    jobs: Any = app.jobs
+    update = partial(jobs.update, priority=7)
+    cases = [(change, by) for change in (jobs.cancel, update, jobs.run_now) for by in ("id", "ids", "key")]
+    for number, (change, by) in enumerate(each for each in cases if each != (update, "ids")):
+        with snapshot(rival) as conn:
+            before = jobs.get(order.using(key=f"k{number}", delay="1h").enqueue().id)
+            named = {by: {"id": before.id, "ids": [before.id], "key": before.key}[by]}
+            if conn.dialect.name == "postgresql":
+                with pytest.raises(TransactionConflict):
+                    change(connection=conn, **named)
+                continue
+            change(connection=conn, **named)
+        after = jobs.get(before.id)
+        assert (after.state, after.priority, after.run_at) != (PENDING, before.priority, before.run_at), number
+
+
+@has_snapshots
+@pytest.mark.parametrize(("name", "state"), [("replay", DEAD), ("purge", DEAD), ("rerun", "succeeded")])
+def test_a_job_that_ended_after_the_snapshot_is_a_conflict(
+    app: App, order: Any, rival: Rival, name: str, state: str
+) -> None:
+    # contract: O9
+    old = order.using(key="old").enqueue().id
+    with snapshot(rival) as conn:
+        for key, id in (("old", old), ("new", order.using(key="new").enqueue().id)):
+            rival.move(id, state)
+            for named in ({"id": id}, {"ids": [id]}, {"key": key}):
+                with pytest.raises(TransactionConflict):
+                    getattr(app.jobs, name)(connection=conn, **named)
+
+
+@has_snapshots
+def test_a_transactions_own_changes_are_no_conflict(app: App, order: Any, rival: Rival) -> None:
+    # contract: O9
+    dead, pending = order.enqueue().id, order.using(key="k").enqueue().id
+    rival.move(dead, DEAD)
+    with snapshot(rival) as conn:
+        assert [app.jobs.purge(ids=[dead], connection=conn).count for _ in range(2)] == [1, 0]
+        assert [app.jobs.cancel(ids=[pending], connection=conn).count for _ in range(2)] == [1, 0]
+        for refused in (partial(app.jobs.purge, dead), partial(app.jobs.update, key="k", priority=1)):
+            with pytest.raises(NotFound):
+                refused(connection=conn)
 
 
 def test_an_update_by_key_changes_a_job_or_says_why_not(app: App, order: Any, rival: Rival) -> None:

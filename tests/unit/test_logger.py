@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import logging
 import logging.config
+import re
 from collections.abc import Iterator
 from io import StringIO
 from pathlib import Path
 
 import pytest
 
+import rowlock
 from rowlock import App
-from rowlock.worker.monitoring.error_log import log
+from rowlock.model.log import log
+from rowlock.worker.handler_processes.messages import Logged
+from rowlock.worker.monitoring.error_log import log_failure
 from support.zygote import run_python
 
 INI = "[loggers]\nkeys=root\n[handlers]\nkeys=\n[formatters]\nkeys=\n[logger_root]\nhandlers=\n"
@@ -54,11 +58,26 @@ def test_fileconfig_leaves_the_logger_on() -> None:  # contract: S6
 
 
 @pytest.mark.usefixtures("own_logging")
-def test_a_program_can_silence_the_logger_on_purpose() -> None:  # contract: S6
-    logging.config.dictConfig({"version": 1})
-    log.disabled = True
-    assert not log.isEnabledFor(logging.ERROR)
-    log.disabled = False
+def test_disabled_doesnt_silence_the_logger(caplog: pytest.LogCaptureFixture) -> None:  # contract: S6
+    logger = logging.getLogger("rowlock")
+    logger.disabled = True
+    log.error("direct", extra={"rowlock_job": "invoice"})
+    log_failure(None, "helper", extra={"rowlock_job": "invoice"})
+    logger.disabled = True
+    Logged(caplog.records[0], frozenset()).write()  # from a handler process
+    lines = [(each.name, each.funcName, vars(each)["rowlock_job"]) for each in caplog.records]
+    assert lines == [("rowlock", "test_disabled_doesnt_silence_the_logger", "invoice")] * 3
+
+
+def test_every_module_uses_the_one_logger() -> None:  # contract: S6
+    files = Path(rowlock.__file__).parent.rglob("*.py")
+    assert [each.name for each in files if re.search(r'getLogger\((f?"rowlock|__name__)', each.read_text())] == [
+        "log.py"
+    ]
+
+
+@pytest.mark.usefixtures("own_logging")
+def test_its_level_silences_the_logger() -> None:  # contract: S6
     logging.config.dictConfig({"version": 1, "loggers": {"rowlock": {"level": "CRITICAL"}}})
     logging.config.dictConfig({"version": 1})
     assert not log.isEnabledFor(logging.ERROR)
@@ -67,6 +86,7 @@ def test_a_program_can_silence_the_logger_on_purpose() -> None:  # contract: S6
 SHOP = """
 import logging.config
 from rowlock import App
+from rowlock.model.log import log
 
 app = App("sqlite:///shop.db", max_attempts=1, timeout=60)
 logging.config.dictConfig(dict(
@@ -74,7 +94,7 @@ logging.config.dictConfig(dict(
 
 @app.job(executor="process")
 def invoice() -> None:
-    logging.getLogger("rowlock").warning("from-the-handlers-process")
+    log.warning("from-the-handlers-process")
     raise KeyError("vat_id")
 
 app.migrate()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.testing import KitValueError, TestApp
+from rowlock.testing import KitError, KitValueError, TestApp
 from rowlock.testing.clock import FrozenClock
 from support.zygote import run_python
 
@@ -110,6 +110,25 @@ def test_a_function_lets_the_clock_follow_the_applications() -> None:
         assert t.drain() == 0
         t.advance(hours=1)
         assert t.drain() == 1
+
+
+@pytest.mark.parametrize(("moves", "failures"), [("function", 1), ("function a little", 0), ("advance", 0)])
+def test_a_handler_that_moves_the_function_past_its_lease_fails(moves: str, failures: int) -> None:
+    # contract: X1
+    app, times = App("sqlite:////nowhere/at/all.db"), [NOON]
+
+    @app.job(name="export", max_attempts=1, timeout="1h")
+    def export() -> None:
+        if moves == "advance":
+            t.advance(minutes=50)
+        else:
+            times.append(NOON + timedelta(seconds=3000 if moves == "function" else 1))
+
+    with TestApp(app, now=lambda: times[-1], leases="declared") as t:
+        export.enqueue()
+        t.drain()
+        assert [type(each.exception) for each in t.failures] == [KitError] * failures
+        t.assert_enqueued(export, state="dead" if failures else "succeeded")
 
 
 TRAVEL = """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,10 +10,10 @@ from kombu.utils.imports import symbol_by_name
 
 from rowlock.celery.task_jobs import TaskJobs
 from rowlock.errors import DeclarationError
+from rowlock.model.log import log
 
 _USE_OTHER_POOL = 'Use "prefork", "threads" or "solo".'
 MAX_SLOTS = 256
-log = logging.getLogger("rowlock")
 
 
 def refuse_unsupported(celery: Any) -> None:

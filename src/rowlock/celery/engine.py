@@ -6,7 +6,6 @@ main process, a task could keep the GIL from it, and a fork would copy its locks
 
 from __future__ import annotations
 
-import logging
 import os
 import pickle
 import signal
@@ -22,12 +21,12 @@ from rowlock.celery.heartbeats import Heartbeats
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import COMMAND
 from rowlock.celery.tracing import Ended
+from rowlock.model.log import log
 
 WATCH_S = 0.1
 """How often each of the two processes checks whether a task must stop."""
 POOL = 2
 """The default size of the engine's connection pools. Larger ones would keep connections that the tasks need."""
-log = logging.getLogger("rowlock")
 
 
 class Delivery(NamedTuple):

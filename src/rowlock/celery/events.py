@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Mapping
@@ -12,10 +11,11 @@ from typing import Any
 from celery.events import get_exchange
 from kombu.connection import Connection
 
+from rowlock.model.log import log
+
 TIMEOUT_S = 1
 PAUSE_S = 10.0
 """For how long events are dropped after a failure. Otherwise each task would wait for a broker that is down."""
-log = logging.getLogger("rowlock")
 
 
 class EventBroker(threading.local):

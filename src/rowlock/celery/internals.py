@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import dis
 import inspect
-import logging
 import pkgutil
 from typing import Any
 
 import celery
 
 from rowlock.errors import DeclarationError
+from rowlock.model.log import log
 
 TESTED = (5, 7)
 """The newest Celery that the adapter is tested with."""
@@ -35,7 +35,6 @@ INTERNALS = {
     "kombu.transport.virtual:Channel": "_lookup _purge _tag_to_queue",
 }
 """The private names that the adapter uses, and the methods and attributes that it replaces, by their owners."""
-log = logging.getLogger("rowlock")
 
 
 def require() -> None:

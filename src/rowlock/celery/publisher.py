@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import sys
 import threading
@@ -29,6 +28,7 @@ from rowlock.errors import (
     NotFound,
     TransactionConflict,
 )
+from rowlock.model.log import log
 
 REQUEUE_S = 0.25
 """The pause before a task runs again after `Reject(requeue=True)`."""
@@ -39,7 +39,6 @@ SPELL_S = 60.0
 _CANVAS = "celery.canvas"
 REMEMBERED = 1_000
 """How many of its latest tasks each thread remembers, to notice a wait for an uncommitted one."""
-log = logging.getLogger("rowlock")
 
 
 class JobId(NamedTuple):

@@ -23,6 +23,7 @@ from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import REPEATABLE, TaskJob, TaskJobs
 from rowlock.celery.tracing import Ended, traced
 from rowlock.errors import DatabaseUnavailable, HandlerKilled
+from rowlock.model.log import log
 
 PAUSE_S = 1.0
 """The pause of a task that couldn't start, for example because the database didn't answer."""
@@ -42,7 +43,7 @@ class Runner:
         self._publisher = publisher
         self._revocations = revocations
         self._hostname = hostname()
-        logging.getLogger("rowlock").addFilter(_is_new)
+        log.logger.addFilter(_is_new)
 
     def run(self, ctx: Context, stored: Stored) -> Outcome | None:
         """Run the task, and return the job's outcome. Raises the exception of a task that has failed for good."""

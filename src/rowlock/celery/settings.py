@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from typing import Any
 
 from celery.app.defaults import DEFAULTS
+
+from rowlock.model.log import log
 
 _BY_GROUP = {
     # Most of these say how to reach the old broker. `event_broker` and `rowlock celery move` still use some.
@@ -36,7 +37,6 @@ _BY_GROUP = {
 }
 ACCEPTED = frozenset(group + name for group, names in _BY_GROUP.items() for name in names.split())
 """The settings that work, are harmless, or are refused by `checks`. With `=`, only that value is."""
-log = logging.getLogger("rowlock")
 
 
 def warn_of_ignored(celery: Any) -> None:

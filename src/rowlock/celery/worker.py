@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import logging
 import math
 import multiprocessing
 import os
@@ -27,8 +26,7 @@ from rowlock.celery import checks, tracing
 from rowlock.celery.engine import WATCH_S, Delivery, Engine, Pipe
 from rowlock.celery.publisher import Publisher, Unsent
 from rowlock.celery.tracing import Ended
-
-log = logging.getLogger("rowlock")
+from rowlock.model.log import log
 
 
 @dataclass

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_fields, job_label, noun
 
 if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
 
-log = logging.getLogger("rowlock")
 
 MAX_LINES = 50
 """The maximum number of attempt log lines per second."""

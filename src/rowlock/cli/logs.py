@@ -8,9 +8,8 @@ import sys
 import time
 from typing import Any, Literal
 
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_label
-
-log = logging.getLogger("rowlock")
 
 
 class TextFormatter(logging.Formatter):
@@ -73,7 +72,7 @@ def set_up(form: Literal["text", "json"] | None = None) -> None:
     # Only `dictConfig` and `fileConfig` name their handlers. Django calls `dictConfig` in every project.
     loggers = [each for name, each in root.manager.loggerDict.items() if name.partition(".")[0] != "django"]
     is_configured = any(one.name for each in loggers for one in getattr(each, "handlers", ()))
-    if root.level == logging.WARNING and not (is_configured and log.level):  # Python's default
+    if root.level == logging.WARNING and not (is_configured and log.logger.level):  # Python's default
         (log if is_configured else root).setLevel(logging.INFO)
 
 

@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any, TypedDict, get_type_hints
+from typing import Any, TypedDict, get_type_hints
 from uuid import UUID
 
 import msgspec
@@ -17,6 +17,7 @@ from rowlock.model.batches import HEADER, Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.settlement import State
 from rowlock.model.steps import CONTINUED_HEADER, RUN_HEADER
+from rowlock.model.stored import StoredTime
 from rowlock.model.validation import (
     KEY_BYTES,
     PRIORITY_MAX,
@@ -29,9 +30,6 @@ from rowlock.model.validation import (
 )
 
 # An earlier `run_at` is clamped to this time, because MySQL can't store years before 1000. Any past time means now.
-StoredTime = Annotated[datetime, "UTC"]
-"""A time in a struct that is stored as JSON. msgspec resolves annotations late, when freezegun may have replaced the
-name `datetime`. It also refuses subclasses, so encode with `enc_hook=datetime.isoformat`."""
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 NO_ID = 0
 """The `Enqueued.id` of a debounced call that can't see its key's job. No job has this id."""

@@ -5,7 +5,6 @@ A row never changes and is never deleted, so each process caches the committed o
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Mapping
 from time import monotonic
 from typing import Any, Literal, TypeVar
@@ -17,14 +16,13 @@ from sqlalchemy.engine import Connection, Transaction
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from rowlock.errors import RowlockError
+from rowlock.model.log import log
 from rowlock.model.payload.fingerprint import fingerprint as fingerprint_of
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.store import schema
 from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
-
-log = logging.getLogger("rowlock")
 
 T = TypeVar("T")
 RETRY_S = 60.0

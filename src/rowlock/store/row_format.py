@@ -6,7 +6,6 @@ whose content can't be decoded is skipped and left unchanged, because a newer re
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -15,6 +14,7 @@ from sqlalchemy import Column, Select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
+from rowlock.model.log import log
 from rowlock.model.validation import shown
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
@@ -23,7 +23,6 @@ T = TypeVar("T")
 MAX_CHECKED = 200
 """The number of rows of each table that `app.status()` decodes by default, and that it reads at a time."""
 MAX_LOGGED = 1_000
-log = logging.getLogger("rowlock")
 
 
 def log_unreadable(db: SqlContext, name: str, cause: str) -> None:

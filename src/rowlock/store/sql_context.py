@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import shlex
 import weakref
 from collections import Counter
@@ -18,6 +17,7 @@ from sqlalchemy import TextClause, text
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import DBAPIError
 
+from rowlock.model.log import log
 from rowlock.store.connections.driver import direct
 from rowlock.store.connections.driver.interrupts import abort
 from rowlock.store.connections.driver.trust import Trust
@@ -119,7 +119,7 @@ class SqlContext:
         """Log a warning about a job, unless this process has done so. `message` has a `%r` for the job's name."""
         if (message, job) not in self._warned:
             self._warned.add((message, job))
-            logging.getLogger("rowlock").warning(message, job)
+            log.warning(message, job)
 
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -26,6 +25,7 @@ from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.intact import intact
 from rowlock.model.job import Job
+from rowlock.model.log import log
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
 from rowlock.store.admin import records
@@ -261,12 +261,12 @@ class TestApp:
             self._open = live.real(case, ending)
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
-            self._draining = True
+            self._draining, self._running_attempts.uses_clock = True, False
             try:
                 with live.worker(app_view_of(self._open, self._running_attempts), seconds):
                     yield
             finally:
-                self._open, self._draining = case, False
+                self._open, self._draining, self._running_attempts.uses_clock = case, False, True
                 self._keep_failures()
 
     def sweep(self) -> SweepReport:
@@ -301,7 +301,7 @@ class TestApp:
             said = asserts.unseen(new)
             if error is None:
                 raise AssertionError(said) from new[0].exception
-            logging.getLogger("rowlock").error("%s", said)
+            log.error("%s", said)
         lost = [late_enqueues.message(name) for counts in self._discarded for name in counts]
         for counts in self._discarded:
             counts.clear()

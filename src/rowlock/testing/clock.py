@@ -39,7 +39,11 @@ class FrozenClock:
 
     def now(self) -> datetime:
         """Return the time in UTC. Raises `KitValueError` if `now` isn't an aware datetime, or doesn't return one."""
-        return _aware(self._read()) + self._ahead
+        return self.followed() + self._ahead
+
+    def followed(self) -> datetime:
+        """Return the time that the clock would show if it had never been moved."""
+        return _aware(self._read())
 
     def set(self, moment: datetime) -> None:
         """Move the clock forward to `moment`, unless it has passed that time."""

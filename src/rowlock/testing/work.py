@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import NamedTuple, cast
 
+from rowlock.errors import KitError
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.model.context import Context
@@ -35,6 +36,8 @@ class _Running(NamedTuple):
     attempt: Attempt
     context: Context
     renewed: datetime
+    followed: datetime
+    """The time of the function that the clock follows, when the handler began."""
 
 
 class RunningAttempts:
@@ -44,6 +47,8 @@ class RunningAttempts:
         self._clock = clock
         self._running: dict[str, _Running] = {}
         self._lock = threading.RLock()
+        self.uses_clock = True
+        """Whether leases expire by the test clock. Those of a real worker don't."""
         self.failed: list[tuple[BaseException, Context]] = []
         """The exceptions that handlers raised, each with its context."""
 
@@ -52,11 +57,16 @@ class RunningAttempts:
         attempt = cast("Attempt", current.get())
         for part in attempt.parts:
             part.renewed(math.inf)  # only the test clock can expire the lease
-        self._running[attempt.token] = _Running(attempt, context, self._clock.now())
+        self._running[attempt.token] = _Running(attempt, context, self._clock.now(), self._clock.followed())
 
-    def end(self, _context: Context) -> None:
-        """Remove the current attempt."""
-        self._running.pop(cast("Attempt", current.get()).token, None)
+    def end(self, context: Context) -> None:
+        """Remove the current attempt. Keep a failure if the time has passed its lease without `advance`."""
+        running = self._running.pop(cast("Attempt", current.get()).token, None)
+        if running is None or not self.uses_clock or _leases(running.attempt) is None:
+            return
+        if self._clock.followed() - running.followed >= timedelta(milliseconds=running.attempt.record.lease_ms):
+            error = KitError("The handler has moved the time past its lease. In a handler, use advance().")
+            self.failed.append((error, context))
 
     def fail(self, error: BaseException, context: Context) -> None:
         """Keep a handler's exception. Its traceback starts at the handler."""
@@ -90,9 +100,8 @@ class RunningAttempts:
         period (`overrun`), because no other worker uses the test's records.
         """
         attempt, db = running.attempt, running.attempt.owner.db
-        settler = cast("Slots", attempt.owner).settler
-        if not isinstance(settler, Settler) or not isinstance(settler.source, JobLeases | LeasedRows):
-            return []  # the row is held by a lock, so there is no lease to renew
+        if (leases := _leases(attempt)) is None:
+            return []
         # A handler that blocks all other writers also blocks lease renewal. Its lease covers its timeout instead.
         writes_alone = db.writes_alone and attempt.spec.transactional
         due_ms = attempt.record.lease_ms / (1 if writes_alone else 3)
@@ -102,12 +111,19 @@ class RunningAttempts:
         parts = {part.id: part for part in attempt.parts if not part.closed}
         holds = [LeaseRef(part.id, part.token, lease_ms) for part in parts.values()]
         try:
-            result = db.run(settler.source.renew, holds)
+            result = db.run(leases.renew, holds)
         except DATABASE_FAILURES as error:  # as in a worker, the lease stays valid until its end
             log.warning("job %s: its lease could not be renewed (%s)", attempt.id, describe_error(error))
             return []
         self._running[attempt.token] = running._replace(renewed=target)
         return [parts[id_] for id_ in result.lost]
+
+
+def _leases(attempt: Attempt) -> JobLeases | LeasedRows | None:
+    """Return what renews the attempt's lease, or None if its row is held by a lock."""
+    settler = cast("Slots", attempt.owner).settler
+    source = settler.source if isinstance(settler, Settler) else None
+    return source if isinstance(source, JobLeases | LeasedRows) else None
 
 
 def _poll_cancel(attempt: Attempt) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import asdict
-from datetime import datetime
 from functools import partial
 from typing import Any, Literal
 
@@ -21,6 +20,7 @@ from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, as_call
 from rowlock.model.job_options import InsertPolicy
 from rowlock.model.limits import fill
+from rowlock.model.stored import to_builtins
 from rowlock.store import schema
 from rowlock.store.jobs.insert import Insertion, check_stored
 from rowlock.store.row_format import RowFormat
@@ -68,7 +68,7 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
         job.name, job._names, job.max_attempts, job._timeout_ms, 0, then.request, parameters.late, templates, values
     )
     # Store ASCII-only JSON, because the caller's connection may use a limited character set.
-    return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback, enc_hook=datetime.isoformat)))
+    return batches.begin(conn, db, job.name, json.dumps(to_builtins(callback)))
 
 
 def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:

@@ -8,8 +8,9 @@ from enum import StrEnum
 
 import msgspec
 
-from rowlock.model.enqueue_options import EnqueueRequest, StoredTime
+from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job_options import InsertPolicy
+from rowlock.model.stored import StoredTime, to_builtins
 
 
 class CallStatus(StrEnum):
@@ -45,7 +46,7 @@ class DebouncedCall(InsertPolicy):
 
     def encode(self) -> str:
         """Return ASCII-only JSON, because the caller's connection may use a limited character set."""
-        return json.dumps(msgspec.to_builtins(self, enc_hook=datetime.isoformat))
+        return json.dumps(to_builtins(self))
 
     @classmethod
     def decode(cls, stored: str) -> DebouncedCall:

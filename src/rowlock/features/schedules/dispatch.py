@@ -6,7 +6,6 @@ however many workers run, and none after the row's deletion has committed.
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
@@ -26,14 +25,13 @@ from rowlock.features.schedules.schedule import Schedule
 from rowlock.features.schedules.sql import Advance, Fault, Position, ScheduleRow
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.sql_context import database_now
 from rowlock.worker import fault_points
-
-log = logging.getLogger("rowlock")
 
 LARGE_CATCH_UP = 10
 """The number of missed runs of one schedule from which a warning is logged."""

@@ -11,6 +11,7 @@ from sqlalchemy import literal_column, select
 
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job_options import InsertPolicy
+from rowlock.model.stored import to_builtins
 from rowlock.store import schema
 from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
@@ -126,7 +127,7 @@ class StoredCall(InsertPolicy):
 
     def encode(self) -> str:
         """Return this value as JSON."""
-        return msgspec.json.encode(self, enc_hook=datetime.isoformat).decode()
+        return msgspec.json.encode(to_builtins(self)).decode()
 
     @staticmethod
     def decode(text: str) -> StoredCall:

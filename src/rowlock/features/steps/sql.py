@@ -5,7 +5,6 @@ Every write checks the attempt's claim in its transaction, and locks the job's r
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -30,6 +29,7 @@ from rowlock.features.steps.rows import (
 )
 from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
+from rowlock.model.log import log
 from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation, run_number
 from rowlock.model.validation import counted
@@ -40,7 +40,6 @@ from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed, FencedUpdate, uncached
 
-log = logging.getLogger("rowlock")
 _UNCHANGED = "attempt = attempt"
 _RESTART = (
     "attempt = 1, handed_back = 0, checkpoint_at = {now}, expires_at = NULL,"

@@ -9,7 +9,6 @@ the seen signals of jobs that have ended. They are logged, and marked as `report
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -20,6 +19,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import sql
 from rowlock.features.steps.rows import CHILDREN_ENDED
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
@@ -38,7 +38,6 @@ NOT_RUNNING = (State.PENDING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.
 _WAITS_FOR_CHILDREN = "s.status = 'waiting' AND s.kind = 'children'"
 _UNTAKEN = "status <> 'taken'"  # SQLite uses the partial index only if a query repeats its condition
 _NEW, _SEEN = f"s.{_UNTAKEN} AND s.status = 'new'", f"s.{_UNTAKEN} AND s.status = 'seen'"
-log = logging.getLogger("rowlock")
 
 
 class Woken(NamedTuple):

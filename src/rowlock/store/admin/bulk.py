@@ -16,13 +16,14 @@ from typing import Any, ClassVar, NamedTuple
 from sqlalchemy import BigInteger, ColumnElement, column, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
+from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken, NotFound
 from rowlock.model.batched import batched
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.settlement import State
 from rowlock.model.validation import with_stop
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
+from rowlock.store.admin.hidden import existing, hidden_jobs, outdated
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
 from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, held_outside
 from rowlock.store.connections.database import Database
@@ -131,7 +132,18 @@ def one(
 ) -> Operation[BulkResult]:
     """Change one job, and audit it with `detail`. Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`."""
     yield from change.begin()
-    yield Step(lambda conn: _check(conn, change, id))
+    if not 0 <= id <= MAX_ID:  # outside the bigint range
+        raise no_record(change.db, id)
+    check = partial(_check, change=change, id=id)
+    try:
+        yield Step(check)
+    except (NotFound, InvalidState) as refusal:
+        find = partial(existing, change.db) if isinstance(refusal, NotFound) else partial(_changeable, change)
+        if not (yield from hidden_jobs(change.db, partial(find, [id]))):
+            raise
+        yield Step(check, On.OUTSIDE_SNAPSHOT)
+        if dry_run:  # only a locking read finds the row
+            raise outdated(id) from None
     written = yield from _batch(
         change, Filter(ids=(id,)), {}, None, AuditContext({"id": id, **detail}, by), dry_run=dry_run
     )
@@ -170,7 +182,27 @@ def many(
             planned_keys.update(batch.keys)
         return BulkResult(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids), batch.new_ids), entry
 
-    return (yield from in_batches(partial(_page, change, filter), next_batch, limit, progress))
+    hidden: list[int] = []
+    if names_jobs(filter):
+        find = partial(all_pages, partial(_page, change, filter, ()))
+        hidden = yield from hidden_jobs(change.db, find, len(filter.ids) if filter.ids else None)
+    if hidden and dry_run:  # only a locking read finds their rows
+        raise outdated(hidden[0])
+    return (yield from in_batches(partial(_page, change, filter, change.among()), hidden, next_batch, limit, progress))
+
+
+def names_jobs(filter: Filter) -> bool:
+    """Return whether the filter has ids or a key. Then it also finds the jobs that a caller's snapshot hides."""
+    return filter.ids is not None or "key" in filter.values
+
+
+def all_pages(find_page: Callable[[int, Connection], IdPage], conn: Connection) -> list[int]:
+    """Return the ids of all pages."""
+    ids, after = find_page(0, conn)
+    while after is not None:
+        more, after = find_page(after, conn)
+        ids += more
+    return ids
 
 
 def refuse_state(filter: Filter, states: Sequence[State], done: str) -> None:
@@ -181,6 +213,7 @@ def refuse_state(filter: Filter, states: Sequence[State], done: str) -> None:
 
 def in_batches(
     find_page: Callable[[int, Connection], IdPage],
+    hidden: Sequence[int],
     change: Callable[[list[int], int | None], Operation[tuple[BulkResult, int | None]]],
     limit: int | None,
     progress: ProgressCallback | None,
@@ -188,7 +221,8 @@ def in_batches(
     """Change the jobs that `find_page` finds, 200 per transaction, until none is left or `limit` are changed.
 
     `find_page` returns the page of ids after a cursor. `change` takes a batch of ids and the audit row's id (None
-    until that row exists). It returns the batch's result and the audit row's id.
+    until that row exists). It returns the batch's result and the audit row's id. The ids in `hidden` are added to
+    their pages.
     """
     changed: list[int] = []
     new_ids: list[int] = []
@@ -197,7 +231,9 @@ def in_batches(
     entry: int | None = None
     while after is not None:
         page: IdPage = yield Step(partial(find_page, after))
-        ids, after = page
+        found, end = page
+        ids = sorted({*found, *(id for id in hidden if id > after and (end is None or id <= end))})
+        after = end
         while ids:
             size = BATCH if limit is None else min(BATCH, limit - len(changed))
             if size <= 0:
@@ -241,7 +277,7 @@ def _write(
 ) -> _Written:
     rows = _rows(conn, change, filter.ids or (), lock=not dry_run)
     if not dry_run:
-        matches = still_matching(conn, change.db, filter, [row.id for row in rows])
+        matches = still_matching(conn, change.db, filter, [row.id for row in rows], are_locked=True)
         rows = [row for row in rows if row.id in matches]
     batch = change.apply(conn, rows, held, dry_run=dry_run)
     if batch.ids and not dry_run:
@@ -249,7 +285,9 @@ def _write(
     return _Written(batch, entry, change.unknown(conn, batch.ids) if batch.ids else 0)
 
 
-def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequence[int]) -> set[int]:
+def still_matching(
+    conn: Connection, db: SqlContext, filter: Filter, ids: Sequence[int], *, are_locked: bool = False
+) -> set[int]:
     """Return the `ids` that still match the filter. Lock the jobs first, so that they can't change after this check."""
     wanted: list[Any] = conditions(conn, db, replace(filter, state=None))
     if filter.state is not None:
@@ -257,6 +295,8 @@ def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequen
     if not wanted or not ids:
         return set(ids)
     found = select(column("id", BigInteger)).select_from(uncached(f"rowlock_job {db.dialect.index_hints.by_id}"))
+    if are_locked:  # a locking read sees the current row, also in a caller's older snapshot
+        found = found.suffix_with(db.dialect.skip_locked())
     return set(conn.execute(found.where(uncached(f"id {db.dialect.in_ids(ids)}"), *wanted)).scalars())
 
 
@@ -277,8 +317,6 @@ def audit_context_of(filter: Filter) -> dict[str, object]:
 
 
 def _check(conn: Connection, change: Change, id: int) -> None:
-    if not 0 <= id <= MAX_ID:  # outside the bigint range
-        raise no_record(change.db, id)
     row = conn.execute(text(f"SELECT {_columns(change.db)} FROM rowlock_job WHERE id = :id"), {"id": id}).first()
     if row is None:
         raise no_record(change.db, id)
@@ -291,13 +329,14 @@ def _columns(db: SqlContext) -> str:
     return ", ".join([*(db.dialect.quoted(name) for name in _COLUMNS), facts])
 
 
-def _page(change: Change, filter: Filter, after: int, conn: Connection) -> IdPage:
-    ids, following = oldest_page(conn, change.db, filter, change.states, after, change.among())
-    changeable: list[int] = []
-    size = change.db.dialect.max_batch
-    for part in batched(ids, size):
-        changeable += [row.id for row in _rows(conn, change, part, lock=False)]
-    return changeable, following
+def _page(change: Change, filter: Filter, more: Sequence[ColumnElement[bool]], after: int, conn: Connection) -> IdPage:
+    ids, following = oldest_page(conn, change.db, filter, change.states, after, more)
+    return _changeable(change, ids, conn), following
+
+
+def _changeable(change: Change, ids: Sequence[int], conn: Connection) -> list[int]:
+    parts = batched(ids, change.db.dialect.max_batch)
+    return [row.id for part in parts for row in _rows(conn, change, part, lock=False)]
 
 
 def oldest_page(

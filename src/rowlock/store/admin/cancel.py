@@ -7,6 +7,7 @@ running. A saga compensates, also if it is dead or blocked, unless it has passed
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
@@ -20,13 +21,16 @@ from rowlock.store.admin.bulk import (
     BulkResult,
     IdPage,
     ProgressCallback,
+    all_pages,
     audit_context_of,
     in_batches,
     key_holders,
+    names_jobs,
     oldest_page,
     refuse_state,
     still_matching,
 )
+from rowlock.store.admin.hidden import existing, hidden_jobs
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import On, Operation, Step, atomically
@@ -70,6 +74,7 @@ def cancel_one(
     if id in result.changed:
         return result.changed[id]
     if (row := result.seen.get(id)) is None:
+        yield from hidden_jobs(db, partial(existing, db, [id]))
         raise no_record(db, id)
     has_given_up = row.compensation in transitions.GIVEN_UP
     if row.state == State.CANCELLED or (has_given_up and row.state != State.RUNNING and not force):
@@ -99,7 +104,6 @@ def cancel_all(
     """
     refuse_state(filter, (*ACTIVE, *DEAD_LETTERS), "cancelled")
     audit = AuditContext(audit_context_of(filter), by)
-    committed: list[int] = []
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         result = yield from _batch(db, filter, ids, audit, entry, dry_run=dry_run, force=force)
@@ -108,14 +112,15 @@ def cancel_all(
 
     def page(after: int, conn: Connection) -> IdPage:
         if filter.state is None and "key" in filter.values:
-            ids, following = key_holders(conn, db, filter), None
-        else:
-            ids, following = oldest_page(conn, db, filter, ACTIVE, after, ())
-        return (ids if after else sorted({*ids, *committed})), following
+            return key_holders(conn, db, filter), None
+        return oldest_page(conn, db, filter, ACTIVE, after, ())
 
-    if "key" in filter.values and db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
-        committed += yield Step(lambda conn: page(0, conn)[0], On.OUTSIDE_SNAPSHOT)
-    return (yield from in_batches(page, next_batch, limit, progress))
+    hidden: list[int] = []
+    if names_jobs(filter) and db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
+        hidden = yield Step(partial(all_pages, page), On.OUTSIDE_SNAPSHOT)
+    elif names_jobs(filter):
+        hidden = yield from hidden_jobs(db, partial(all_pages, page), len(filter.ids) if filter.ids else None)
+    return (yield from in_batches(page, hidden, next_batch, limit, progress))
 
 
 def _transition(row: Any, *, force: bool) -> Transition | None:
@@ -197,7 +202,7 @@ def cancel_or_request(
     """Cancel jobs that were seen in these states, or write cancel requests. `entry` is the audit row's id."""
     locked = _rows(conn, db, [id for id, state in states.items() if force or state != State.RUNNING], lock=True)
     matches = still_matching(conn, db, filter, sorted(states))
-    if "key" in filter.values and (others := states.keys() - matches):
+    if names_jobs(filter) and (others := states.keys() - matches):
         matches |= others - _rows(conn, db, others).keys()  # they have matched outside of the caller's snapshot
     # That snapshot may also have an old state.
     matches = {id for id in matches if filter.state in {None, locked[id].state if id in locked else states[id]}}

@@ -15,6 +15,7 @@ from rowlock.model.settlement import DEBOUNCED
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change, key_holders
 from rowlock.store.admin.by_state import among
+from rowlock.store.admin.hidden import hidden_jobs, outdated
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
 from rowlock.store.connections.database import Database
@@ -27,8 +28,15 @@ from rowlock.store.types import uncached
 
 def find_one(db: Database, by_key: Filter) -> Operation[int]:
     """Return the id of the only pending or running job that matches. Raises `NotFound` or `ArgumentError`."""
-    ids: list[int] = yield Step(lambda conn: among(conn, db, ACTIVE, (), key_holders(conn, db, by_key)))
-    if not ids:
+
+    def find(conn: Connection) -> list[int]:
+        return among(conn, db, ACTIVE, (), key_holders(conn, db, by_key))
+
+    hidden = yield from hidden_jobs(db, find)
+    seen: list[int] = yield Step(find)
+    if hidden and seen:  # the job in the snapshot may have ended
+        raise outdated(hidden[0])
+    if not (ids := seen or hidden):
         raise NotFound("No pending or running job has this key. It may have ended, or may not be committed yet.")
     if len(ids) > 1:
         raise ArgumentError("Several jobs have this key. Pass job= with the name of the one to update.")

@@ -7,7 +7,6 @@ before it.
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -15,12 +14,12 @@ from dataclasses import dataclass, field
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
+from rowlock.model.log import log
 from rowlock.store.connections.driver.connection_events import listen
 from rowlock.store.sql_context import SqlContext
 
 LOGGED = 10
 """How many losses of each job are logged. After that, only the 100th, the 1,000th and so on are."""
-log = logging.getLogger("rowlock")
 
 
 @dataclass

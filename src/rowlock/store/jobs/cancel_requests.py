@@ -6,12 +6,12 @@ unfinished attempt is settled, when the job is claimed, or by `apply_cancels` if
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.steps import Compensation
@@ -23,7 +23,6 @@ from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import RUNNING_TOKEN, MovedJob, as_str, uncached
 
 PAGE = 200
-log = logging.getLogger("rowlock")
 
 
 class CancelledPage(NamedTuple):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, cast
 
 from rowlock.model.context import Context
 from rowlock.model.error_text import CLASSES, LOCATION, class_paths, full_summary, handler_traceback, location
+from rowlock.model.log import log
 from rowlock.model.outcomes import copied
 from rowlock.model.settlement import is_outcome
 from rowlock.model.stop import StopReason
@@ -82,7 +83,7 @@ class Logged(NamedTuple):
         `Logger.handle` would repeat what the other process has done. Sentry hooks into it, for example.
         """
         line, logger = self.line, logging.getLogger(self.line.name)
-        if logger.disabled or not logger.filter(line):
+        if (logger.disabled and logger is not log.logger) or not logger.filter(line):
             return
         handlers = [one for each in _loggers_of(line) if each.name not in self.handled_by for one in each.handlers]
         if not (handlers or self.handled_by) and logging.lastResort:

@@ -1,34 +1,13 @@
-"""Rowlock's logger, and helpers that log exceptions safely."""
+"""Helpers that log exceptions safely."""
 
 from __future__ import annotations
 
 import logging
 
-from typing_extensions import override
-
 from rowlock.errors import DatabaseError, RowlockError, SafeError
 from rowlock.model.error_text import error_class, handler_traceback, last_frame
+from rowlock.model.log import log
 from rowlock.store.types import error_number
-
-log = logging.getLogger("rowlock")
-
-
-class _Guard(logging.Logger):
-    """An unused child of Rowlock's logger, which keeps `dictConfig` and `fileConfig` from disabling its parent.
-
-    By default they disable all loggers that exist, in order of name, and a program can call them at any time. A program
-    that means to silence Rowlock changes only the parent, so that still works.
-    """
-
-    @override
-    def __setattr__(self, name: str, value: object) -> None:
-        super().__setattr__(name, value)
-        if name == "disabled":
-            log.disabled = False
-
-
-_guard = log.manager.loggerDict["rowlock.guard"] = _Guard("rowlock.guard")
-_guard.parent = log
 
 
 def log_failure(

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
+from rowlock.model.log import log
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.types import Clock
 
@@ -18,7 +18,6 @@ SHORTEST_STEP_S = 1e-6
 FAILURES = frozenset({"failed", "timed_out", "blocked"})
 DELAYED = FAILURES | {"snooze", "interrupted"}
 """The outcomes after which a row is delayed. `Retry` needs no delay, because `max_attempts` stops a busy loop."""
-log = logging.getLogger("rowlock")
 
 
 class MemoryDelays:

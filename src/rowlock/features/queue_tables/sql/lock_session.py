@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 import threading
 from collections.abc import Generator, Mapping, Sequence
@@ -19,6 +18,7 @@ from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.lock_source import LockSource
+from rowlock.model.log import log
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.store.connections import engines
 from rowlock.store.connections.driver.interrupts import cancellable
@@ -34,7 +34,6 @@ SESSION_ID_KEY = "rowlock_session"
 """The `Connection.info` key for the server's session id."""
 TRIES = 5
 """Max tries of a settlement after deadlocks."""
-log = logging.getLogger("rowlock")
 
 
 class LockSession(HandlerTransaction):

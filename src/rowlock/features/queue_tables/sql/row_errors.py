@@ -5,7 +5,6 @@ Only the rejected row is delayed.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -14,6 +13,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.model.log import log
 from rowlock.model.settlement import REFUSED_MS, Settlement, retry_later
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.protocols import Skip
@@ -23,7 +23,6 @@ from rowlock.store.types import JOINED, WHOLE, Claimed
 T = TypeVar("T")
 DEAD_LETTER_RETRY_S = 3_600.0
 """The seconds for which a row is skipped after its move to the dead letter failed."""
-log = logging.getLogger("rowlock")
 
 
 def is_refusal(db: SqlContext, error: DBAPIError) -> bool:

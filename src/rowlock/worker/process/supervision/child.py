@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import signal
 import socket
@@ -14,6 +13,7 @@ from select import select
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, NamedTuple
 
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.worker.forks import forbid
 from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, exit_now
@@ -22,7 +22,6 @@ from rowlock.worker.this_process import memory_mb
 if TYPE_CHECKING:
     from rowlock.worker.process.endpoint.reporter import Reporter
 
-log = logging.getLogger("rowlock")
 
 VARIABLE = "ROWLOCK_SUPERVISED"
 POLL_S = 1.0

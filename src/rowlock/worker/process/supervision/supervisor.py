@@ -6,7 +6,6 @@ It never imports the application. So it stays small, and no error of the applica
 from __future__ import annotations
 
 import json
-import logging
 import os
 import secrets
 import signal
@@ -22,6 +21,7 @@ from select import select
 from time import monotonic
 
 from rowlock.errors import StartRefused
+from rowlock.model.log import log
 from rowlock.worker import this_process
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
@@ -42,8 +42,6 @@ from rowlock.worker.process.supervision.child import (
     ChildConfig,
 )
 from rowlock.worker.process.supervision.source_changes import SourceChanges
-
-log = logging.getLogger("rowlock")
 
 TICK_S = 0.1
 HEALTHY_S = 10.0

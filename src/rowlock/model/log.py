@@ -1,0 +1,28 @@
+"""Rowlock's logger. Every module logs through `log`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import MutableMapping
+from typing import Any
+
+from typing_extensions import override
+
+
+class _Log(logging.LoggerAdapter[logging.Logger]):
+    """A logger that its level can silence, but `disabled` can't.
+
+    By default, `dictConfig` and `fileConfig` disable all loggers that exist, and a program can call them at any time.
+    """
+
+    @override
+    def isEnabledFor(self, level: int) -> bool:
+        self.logger.disabled = False
+        return self.logger.isEnabledFor(level)
+
+    @override
+    def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        return msg, kwargs  # the base class would drop the call's `extra`
+
+
+log = _Log(logging.getLogger("rowlock"))

@@ -1,0 +1,16 @@
+"""Times in the structs that are stored as JSON. They also work while freezegun replaces `datetime` with a subclass."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Annotated, Any
+
+import msgspec
+
+StoredTime = Annotated[datetime, "UTC"]
+"""The annotation for such a time. msgspec resolves annotations late, when the name `datetime` may be replaced."""
+
+
+def to_builtins(value: msgspec.Struct) -> Any:
+    """Return a struct as JSON values. msgspec alone refuses a subclass of `datetime`."""
+    return msgspec.to_builtins(value, enc_hook=datetime.isoformat)

@@ -1,0 +1,62 @@
+"""Jobs that a caller's REPEATABLE READ transaction can't see as they are now.
+
+A change that names such a job, by id or key, must not miss it in silence. It changes the job, or raises.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import TransactionConflict
+from rowlock.model.batched import batched
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import GET_CALLER, On, Operation, Step
+from rowlock.store.dialects.base import fetch
+from rowlock.store.types import uncached
+
+
+def hidden_jobs(
+    db: Database, find: Callable[[Connection], Collection[int]], at_most: int | None = None
+) -> Operation[list[int]]:
+    """Return the jobs that `find` returns only outside of the caller's snapshot, if the caller can change them.
+
+    MySQL and MariaDB can change a hidden row. But a job that has started also has rows in other tables, which stay
+    hidden. Raises `TransactionConflict` for such a job, and for any on PostgreSQL. `at_most` is the number of jobs that
+    `find` can return, if it is known.
+    """
+    if not db.dialect.has_server or (yield GET_CALLER) is None:
+        return []
+    seen: Collection[int] = yield Step(find)
+    if len(seen) == at_most:
+        return []
+    rows: list[Any] = yield Step(lambda conn: _unlocked(conn, db, {*find(conn)} - {*seen}), On.OUTSIDE_SNAPSHOT)
+    if rows:  # in READ COMMITTED, they have only just been committed
+        again: set[int] = {*(yield Step(find))}
+        rows = [row for row in rows if row.id not in again]
+    for row in rows:
+        if not (db.dialect.enqueue.checks_keys_on_own_connection and row.is_new):
+            raise outdated(row.id)
+    return [row.id for row in rows]
+
+
+def existing(db: Database, ids: Sequence[int], conn: Connection) -> list[int]:
+    """Return those of `ids` whose jobs this connection sees."""
+    return [row.id for row in fetch(conn, uncached(db.dialect.select_jobs("id", ids)))]
+
+
+def outdated(id: int) -> TransactionConflict:
+    """Return the error for a job that the caller's snapshot hides."""
+    return TransactionConflict(
+        f"Job {id} was enqueued or changed after your transaction took its snapshot. Roll back and run the whole "
+        "transaction again, or use READ COMMITTED."
+    )
+
+
+def _unlocked(conn: Connection, db: Database, ids: Collection[int]) -> list[Any]:
+    """Return the jobs' rows. Leave out locked ones, because the caller may have changed them itself."""
+    columns = "id, (state = 'pending' AND claimed_at IS NULL AND hold IS NULL) AS is_new"
+    statements = (db.dialect.select_jobs(columns, part) for part in batched(sorted(ids), db.dialect.max_batch))
+    return [row for each in statements for row in fetch(conn, uncached(f"{each} {db.dialect.skip_locked()}"))]
