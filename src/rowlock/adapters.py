@@ -16,6 +16,7 @@ from rowlock.errors import DeclarationError
 from rowlock.model.enqueue_options import NOTES_QUEUE, TASK_HEADER
 from rowlock.model.job import Call, Job
 from rowlock.model.job_options import DeclareOptions, job_name
+from rowlock.model.log import log
 from rowlock.model.outcomes import Discarded, Lost, Retried
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.problems import Problem
@@ -47,6 +48,7 @@ __all__ = [
     "hosting",
     "joined_connection",
     "lease_left_s",
+    "log",
     "outlast_lease",
     "prepare_process",
     "run_worker",

@@ -45,7 +45,7 @@ PUBLIC = {
     """,
     "rowlock.adapters": """
         Host HostedAttempt NotReceivedError PortableError declare_task hosting joined_connection run_worker set_defaults
-        undeclare with_new_key cover_time_limit lease_left_s outlast_lease since_outage_s prepare_process
+        undeclare with_new_key cover_time_limit lease_left_s log outlast_lease since_outage_s prepare_process
         Discarded Lost NOTES_QUEUE Retried TASK_HEADER add_problems has_unfinished unfinished_jobs
     """,
     "App": """

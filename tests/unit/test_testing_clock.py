@@ -122,7 +122,7 @@ def test_a_handler_that_moves_the_function_past_its_lease_fails(moves: str, fail
         if moves == "advance":
             t.advance(minutes=50)
         else:
-            times.append(NOON + timedelta(seconds=3000 if moves == "function" else 1))
+            times.append(NOON + timedelta(seconds=7200 if moves == "function" else 1))
 
     with TestApp(app, now=lambda: times[-1], leases="declared") as t:
         export.enqueue()

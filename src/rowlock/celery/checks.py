@@ -8,9 +8,9 @@ from typing import Any
 from celery import bootsteps
 from kombu.utils.imports import symbol_by_name
 
+from rowlock.adapters import log
 from rowlock.celery.task_jobs import TaskJobs
 from rowlock.errors import DeclarationError
-from rowlock.model.log import log
 
 _USE_OTHER_POOL = 'Use "prefork", "threads" or "solo".'
 MAX_SLOTS = 256

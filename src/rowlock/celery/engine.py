@@ -17,11 +17,11 @@ from time import monotonic
 from typing import Any, NamedTuple, NoReturn
 
 from rowlock import App, Context, StopReason, adapters
+from rowlock.adapters import log
 from rowlock.celery.heartbeats import Heartbeats
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import COMMAND
 from rowlock.celery.tracing import Ended
-from rowlock.model.log import log
 
 WATCH_S = 0.1
 """How often each of the two processes checks whether a task must stop."""

@@ -11,7 +11,7 @@ from typing import Any
 from celery.events import get_exchange
 from kombu.connection import Connection
 
-from rowlock.model.log import log
+from rowlock.adapters import log
 
 TIMEOUT_S = 1
 PAUSE_S = 10.0

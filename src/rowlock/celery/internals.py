@@ -9,8 +9,8 @@ from typing import Any
 
 import celery
 
+from rowlock.adapters import log
 from rowlock.errors import DeclarationError
-from rowlock.model.log import log
 
 TESTED = (5, 7)
 """The newest Celery that the adapter is tested with."""

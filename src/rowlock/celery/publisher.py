@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, cast
 from kombu.exceptions import OperationalError
 
 from rowlock import Call, Context, Event, adapters
+from rowlock.adapters import log
 from rowlock.celery.message import Stored, TaskMessage
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.errors import (
@@ -28,7 +29,6 @@ from rowlock.errors import (
     NotFound,
     TransactionConflict,
 )
-from rowlock.model.log import log
 
 REQUEUE_S = 0.25
 """The pause before a task runs again after `Reject(requeue=True)`."""

@@ -15,7 +15,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import WorkerLostError
 
 from rowlock import Context, Dead, Drop, Outcome, Snooze, adapters
-from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit
+from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit, log
 from rowlock.celery.engine import Delivery, Engine
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher, Unsent, key_from
@@ -23,7 +23,6 @@ from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import REPEATABLE, TaskJob, TaskJobs
 from rowlock.celery.tracing import Ended, traced
 from rowlock.errors import DatabaseUnavailable, HandlerKilled
-from rowlock.model.log import log
 
 PAUSE_S = 1.0
 """The pause of a task that couldn't start, for example because the database didn't answer."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from celery.app.defaults import DEFAULTS
 
-from rowlock.model.log import log
+from rowlock.adapters import log
 
 _BY_GROUP = {
     # Most of these say how to reach the old broker. `event_broker` and `rowlock celery move` still use some.

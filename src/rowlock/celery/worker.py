@@ -22,11 +22,11 @@ from celery.concurrency import prefork, solo
 from celery.worker import state
 
 from rowlock import adapters
+from rowlock.adapters import log
 from rowlock.celery import checks, tracing
 from rowlock.celery.engine import WATCH_S, Delivery, Engine, Pipe
 from rowlock.celery.publisher import Publisher, Unsent
 from rowlock.celery.tracing import Ended
-from rowlock.model.log import log
 
 
 @dataclass

@@ -26,3 +26,4 @@ class _Log(logging.LoggerAdapter[logging.Logger]):
 
 
 log = _Log(logging.getLogger("rowlock"))
+"""The logger `rowlock`. Its level silences it, but `disabled` doesn't."""
