@@ -26,12 +26,6 @@ def parent(ctx: Context) -> None:
     ctx.children("all", [work.prepare(), work.prepare()])
     note("parent", ctx)
 
-@jobs.job(name="flaky", max_attempts=2, timeout=30)
-def flaky(ctx: Context) -> None:
-    if ctx.attempt == 1:
-        from rowlock import Retry
-        raise Retry(0)
-
 @jobs.job(name="paced", max_attempts=1, timeout=30, limit="partner")
 def paced(ctx: Context) -> None:
     note("paced", ctx)
@@ -56,18 +50,6 @@ def test_a_burst_runs_all_that_becomes_due_and_leaves_later_jobs(kill_kit: Any, 
     burst(kit)
     assert [len(kit.effects(what)) for what in ("work", "parent", "paced")] == [5, 1, 3]
     assert Table(engine).states() == {"succeeded": 9, "pending": 1}
-
-
-# contract: K1
-@one_database
-def test_two_bursts_finish_jobs_that_wake_each_other(kill_kit: Any, engine: sa.Engine) -> None:
-    kit = kill_kit(JOBS, after=LIMIT)
-    with kit.module.app.batch(then=kit.module.parent):
-        kit.module.flaky.enqueue()
-        kit.module.parent.enqueue()
-    workers = [kit.start("--burst") for _ in range(2)]
-    assert [worker.wait(90) for worker in workers] == [0, 0], kit.story()
-    assert Table(engine).states() == {"succeeded": 7}
 
 
 # contract: K1

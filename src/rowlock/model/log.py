@@ -17,12 +17,14 @@ class _Log(logging.LoggerAdapter[logging.Logger]):
 
     @override
     def isEnabledFor(self, level: int) -> bool:
+        """Return whether a line of this `level` is logged."""
         self.logger.disabled = False
         return self.logger.isEnabledFor(level)
 
     @override
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
-        return msg, kwargs  # the base class would drop the call's `extra`
+        """Return `msg` and `kwargs` unchanged. The base class would drop the call's `extra`."""
+        return msg, kwargs
 
 
 log = _Log(logging.getLogger("rowlock"))
