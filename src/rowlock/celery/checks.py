@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from typing import Any
 
 from celery import bootsteps
 from kombu.utils.imports import symbol_by_name
 
+from rowlock.adapters import log
 from rowlock.celery.task_jobs import TaskJobs
 from rowlock.errors import DeclarationError
 
 _USE_OTHER_POOL = 'Use "prefork", "threads" or "solo".'
 MAX_SLOTS = 256
-log = logging.getLogger("rowlock")
 
 
 def refuse_unsupported(celery: Any) -> None:

@@ -6,7 +6,6 @@ main process, a task could keep the GIL from it, and a fork would copy its locks
 
 from __future__ import annotations
 
-import logging
 import os
 import pickle
 import signal
@@ -18,6 +17,7 @@ from time import monotonic
 from typing import Any, NamedTuple, NoReturn
 
 from rowlock import App, Context, StopReason, adapters
+from rowlock.adapters import log
 from rowlock.celery.heartbeats import Heartbeats
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import COMMAND
@@ -27,7 +27,6 @@ WATCH_S = 0.1
 """How often each of the two processes checks whether a task must stop."""
 POOL = 2
 """The default size of the engine's connection pools. Larger ones would keep connections that the tasks need."""
-log = logging.getLogger("rowlock")
 
 
 class Delivery(NamedTuple):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import sys
 import threading
@@ -19,6 +18,7 @@ from typing import Any, NamedTuple, cast
 from kombu.exceptions import OperationalError
 
 from rowlock import Call, Context, Event, adapters
+from rowlock.adapters import log
 from rowlock.celery.message import Stored, TaskMessage
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.errors import (
@@ -39,7 +39,6 @@ SPELL_S = 60.0
 _CANVAS = "celery.canvas"
 REMEMBERED = 1_000
 """How many of its latest tasks each thread remembers, to notice a wait for an uncommitted one."""
-log = logging.getLogger("rowlock")
 
 
 class JobId(NamedTuple):

@@ -15,7 +15,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import WorkerLostError
 
 from rowlock import Context, Dead, Drop, Outcome, Snooze, adapters
-from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit
+from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit, log
 from rowlock.celery.engine import Delivery, Engine
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher, Unsent, key_from
@@ -42,7 +42,7 @@ class Runner:
         self._publisher = publisher
         self._revocations = revocations
         self._hostname = hostname()
-        logging.getLogger("rowlock").addFilter(_is_new)
+        log.logger.addFilter(_is_new)
 
     def run(self, ctx: Context, stored: Stored) -> Outcome | None:
         """Run the task, and return the job's outcome. Raises the exception of a task that has failed for good."""

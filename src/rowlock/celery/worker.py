@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import logging
 import math
 import multiprocessing
 import os
@@ -23,12 +22,11 @@ from celery.concurrency import prefork, solo
 from celery.worker import state
 
 from rowlock import adapters
+from rowlock.adapters import log
 from rowlock.celery import checks, tracing
 from rowlock.celery.engine import WATCH_S, Delivery, Engine, Pipe
 from rowlock.celery.publisher import Publisher, Unsent
 from rowlock.celery.tracing import Ended
-
-log = logging.getLogger("rowlock")
 
 
 @dataclass
