@@ -178,8 +178,7 @@ def test_the_cursors_of_name_and_alias_are_locked_together(table: JobTable) -> N
     assert minutes(table) == [1, 2, 3, 4]
 
 
-@pytest.mark.main
-@pytest.mark.databases("sqlite", reason="T6: the choice of runs doesn't depend on the database")
+@pytest.mark.main("sqlite")
 @pytest.mark.parametrize(("alias", "name"), [("a", "b"), ("b", "a")])
 def test_overlap_sees_the_last_run_under_an_alias(table: JobTable, alias: str, name: str) -> None:
     # contract: J4, T6
@@ -239,8 +238,7 @@ def test_an_edit_during_a_pass_repeats_no_run(table: JobTable, database: Databas
 
 
 # contract: T6, L2
-@pytest.mark.main
-@pytest.mark.databases("sqlite", reason="T6: the choice of runs doesn't depend on the database")
+@pytest.mark.main("sqlite")
 def test_a_scheduler_that_stalls_before_its_lock_enqueues_the_latest_run(table: JobTable, monkeypatch) -> None:
     tick, lock_due = job(catch_up="latest"), sql.lock_due
     begun(table, tick)

@@ -108,8 +108,7 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     assert left(table) == []
 
 
-@pytest.mark.main
-@pytest.mark.databases("sqlite", reason="N3: test_sweeper.py tests the lease on each database")
+@pytest.mark.main("sqlite")
 def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)

@@ -29,7 +29,7 @@ def assign(items: Sequence[pytest.Function]) -> dict[pytest.Function, str]:
             suites[item] = "repeats"
         elif _is(item, "slow"):
             suites[item] = "slow"
-        elif _is(item, "main") or (_can_be_main(item) and variant not in taken):
+        elif _is_for(item, "main", DIALECTS) or (_can_be_main(item) and variant not in taken):
             suites[item] = "main"
             taken.add(variant)
         else:
@@ -79,9 +79,8 @@ def _depends_on_its_database(item: pytest.Function) -> bool:
         return True
     if folder == "races" and dialect != "mysql":  # MySQL locks as MariaDB does
         return True
-    if (sql := item.get_closest_marker("sql")) and dialect in (sql.args or SQL_DIALECTS):
-        return True
-    return folder == "plans" or _is(item, "core") or _is(item, "main")
+    is_marked = _is(item, "core") or _is_for(item, "sql", SQL_DIALECTS) or _is_for(item, "main", DIALECTS)
+    return folder == "plans" or is_marked
 
 
 def _can_be_main(item: pytest.Function) -> bool:
@@ -112,3 +111,9 @@ def _folder(item: pytest.Function) -> str:
 
 def _is(item: pytest.Function, marker: str) -> bool:
     return bool(item.get_closest_marker(marker))
+
+
+def _is_for(item: pytest.Function, marker: str, default: Sequence[str]) -> bool:
+    """Return whether a case has this marker for its database. The marker's arguments name the databases."""
+    mark = item.get_closest_marker(marker)
+    return mark is not None and dialect_of(item) in {None, *(mark.args or default)}
