@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
-from functools import partial
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from functools import cache, partial
 from io import BytesIO
 from string import punctuation
 from typing import TYPE_CHECKING, Any, cast
@@ -14,7 +13,6 @@ from weakref import WeakKeyDictionary
 
 from flask import Flask, current_app, has_app_context
 from sqlalchemy import event
-from sqlalchemy.exc import SQLAlchemyError
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 from werkzeug.wrappers import Request
 
@@ -27,14 +25,13 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_transaction import OWNER, HandlerTransaction, JoinedSession
 from rowlock.store.connections.registry import Databases, Target, configured
 from rowlock.worker.attempts.stray_tasks import current, open_here
 from rowlock.worker.lifespan import Opener
 
 if TYPE_CHECKING:
     from flask_sqlalchemy import SQLAlchemy
-
-    from rowlock.store.connections.handler_transaction import HandlerTransaction
 
 
 class Rowlock(App):
@@ -189,25 +186,22 @@ def _well_formed(environ: dict[str, Any], max_bytes: int) -> dict[str, Any]:
     }
 
 
+@cache
+def _joined(base: type) -> type:
+    """Return the class that an application's session has while it is in a job's transaction."""
+    return type(base.__name__, (JoinedSession, base), {})
+
+
 @contextmanager
 def _session_in(db: SQLAlchemy, transaction: HandlerTransaction, job: str) -> Generator[None]:
     """Let `db.session` work on the job's connection. Its commits and rollbacks only end savepoints."""
     session: Any = db.session()
-    engine, get_bind = db.engine, session.get_bind
+    engine, get_bind, base = db.engine, session.get_bind, session.__class__
     joins_at_savepoint, has_undone_joins = transaction.joins, False
 
     def bind(*args: Any, **kwargs: Any) -> Any:
         found = get_bind(*args, **kwargs)
         return transaction.sync if found is engine else found
-
-    def close() -> None:
-        if session.is_active and isinstance(sys.exception(), Outcome | None):
-            session.flush()
-            session.expunge_all()  # first, or the commit would expire the objects
-            session.commit()
-        else:
-            session.rollback()
-            session.expunge_all()
 
     def on_savepoint(*_: object) -> None:
         nonlocal joins_at_savepoint
@@ -221,15 +215,16 @@ def _session_in(db: SQLAlchemy, transaction: HandlerTransaction, job: str) -> Ge
         session.commit()
         if has_undone_joins:
             transaction.db.warn_once(
-                "Job %r rolled db.session back, which also undid an enqueue or another change of jobs. To keep that, "
-                "commit db.session after it. To undo it on purpose, pass db.session to it.",
+                "Job %r rolled db.session back, which also undid an enqueue or another change of jobs. To keep the "
+                "enqueue, commit before the rollback. To undo it on purpose, write job.using(db.session).enqueue(…).",
                 job,
             )
 
     session.get_bind = bind  # Flask-SQLAlchemy ignores `Session.bind`
-    session.close, session.join_transaction_mode = close, "create_savepoint"
+    session.info[OWNER], session.join_transaction_mode = transaction, "create_savepoint"
     event.listen(session, "after_begin", on_savepoint)
     event.listen(session, "after_rollback", on_rollback)
+    session.__class__ = _joined(base)  # `with` looks up `__exit__` in the class
     try:
         yield
     except (Retry, Snooze):  # don't commit: the worker rolls back anyway, and a failing commit would hide the outcome
@@ -242,9 +237,8 @@ def _session_in(db: SQLAlchemy, transaction: HandlerTransaction, job: str) -> Ge
     else:
         commit()
     finally:
-        del session.close
-        with suppress(SQLAlchemyError):  # a lost connection mustn't hide the handler's exception
-            session.rollback()  # or Flask's teardown would report the jobs of a failed attempt as lost
+        session.__class__ = base
+        session.expunge_all()  # or Flask's teardown would report a failed attempt's changes as unsaved
 
 
 class _DatabasesPerApp(Databases):

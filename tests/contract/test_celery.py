@@ -538,7 +538,7 @@ def test_a_delay_between_steps_is_reported(shop: Shop, caplog: pytest.LogCapture
         shop.app.enqueue_many(each.prepare() for each in sales)
         t.drain()
     [warning] = [each for each in caplog.messages if "ctx.transaction" in each]
-    assert "('outside') enqueued 'payout'" in warning
+    assert "'outside' enqueued 'payout'" in warning
 
 
 @on_sqlite

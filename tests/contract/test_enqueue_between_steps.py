@@ -54,7 +54,7 @@ def test_an_enqueue_before_a_wait_is_reported_once(
     sale.enqueue()
     assert shop.run(sale.enqueue().id, 3) == "succeeded"
     [warning] = warnings(caplog)
-    assert "('sale') enqueued 'payout'" in warning
+    assert "'sale' enqueued 'payout'" in warning
 
 
 @pytest.mark.parametrize("how", ["directly", "in a task", "on a thread"])

@@ -101,17 +101,14 @@ def test_a_job_that_exists_is_not_reported(app: App, ping: Any, engine: sa.Engin
 
 
 @pytest.mark.databases("postgresql", reason="the recipe needs real savepoints")
-@pytest.mark.parametrize("commits", [False, True])
-def test_a_session_in_a_tests_savepoint(ping: Any, engine: sa.Engine, losses: Any, commits: bool) -> None:
+def test_a_session_in_a_tests_savepoint_is_not_reported(ping: Any, engine: sa.Engine, losses: Any) -> None:
     # contract: E12
     with engine.connect() as conn, conn.begin() as outer:
         with Session(conn, join_transaction_mode="create_savepoint") as session:
-            session.commit()
-            ping.using(session).enqueue()
-            if commits:
-                session.commit()
+            session.commit()  # a fixture's rows
+            ping.using(session).enqueue()  # the code under test, whose caller would commit
         outer.rollback()
-    assert losses() == (not commits)
+    assert not losses()
 
 
 @ANY_DATABASE

@@ -1,13 +1,15 @@
-"""Each way to write in a handler's transaction happens once, or is reported, or is listed in the guide (L9)."""
+"""Each way to write in a handler's transaction happens once, or is reported, or is listed in the reference (L9)."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +26,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from rowlock import App, Context, Drop, QueueTable
 from rowlock.errors import TransactionMisuse
 from rowlock.flask import Rowlock
+from rowlock.worker.attempts import side_writes
 from support.databases import Database, SQLite
 from support.django_site import Site
 from support.waiting import BOUND, wait_until
@@ -32,16 +35,17 @@ pytestmark = pytest.mark.databases(
     "postgresql", "mariadb", "mysql", reason="on SQLite, no other connection can write during the transaction"
 )
 KINDS = pytest.mark.parametrize("kind", ["job", "step"])
-GUIDE = Path(__file__).parents[2] / "docs/guides/write-jobs/transactions.md"
+REFERENCE = Path(__file__).parents[2] / "docs/reference/job-options.md"
 
-# What became of a write: the job's state, the number of rows, and the number of warnings.
-ONCE = "succeeded", 1, 0
-QUIET = "succeeded", 0, 0
-FAILS = "TransactionMisuse", 0, 0
-FAILS_AND_WARNS = "TransactionMisuse", 0, 1
-REPEATS_AND_WARNS = "succeeded", 2, 1
-DISCARDS_AND_WARNS = "succeeded", 0, 1
-REPEATS_UNSEEN = "succeeded", 2, 0
+# What became of a write: the job's state, the number of rows, and the warnings.
+WARNINGS = {side_writes.WROTE: "wrote", side_writes.UNSAVED: "unsaved"}
+ONCE = "succeeded", 1, ""
+QUIET = "succeeded", 0, ""
+FAILS = "TransactionMisuse", 0, ""
+LOSES_AND_WARNS = "succeeded", 0, "unsaved"
+REPEATS_AND_WARNS = "succeeded", 2, "wrote"
+DISCARDS_AND_WARNS = "succeeded", 0, "wrote"
+REPEATS_UNSEEN = "succeeded", 2, ""
 
 db = SQLAlchemy()
 
@@ -95,7 +99,7 @@ class Shop:
         handlers = {"job": (attempt, aattempt), "step": (steps, asteps)}[kind]
         self.app.job(name=name, transactional=kind == "job")(handlers[asyncio.iscoroutinefunction(write)])
 
-    def run(self) -> dict[str, tuple[str, int, int]]:
+    def run(self) -> dict[str, tuple[str, int, str]]:
         """Run each job to its end, one after the other, and return what became of its write."""
         ids = {name: job.enqueue().id for name, job in self.app.declared_jobs.items() if job is not self.other}
         assert self.app.run_burst(queues=["default"])
@@ -103,12 +107,15 @@ class Shop:
             self.app.run_burst(queues=["default"])
         return {name: self.verdict(name, id) for name, id in ids.items()}
 
-    def verdict(self, name: str, id: int) -> tuple[str, int, int]:
+    def verdict(self, name: str, id: int) -> tuple[str, int, str]:
         with self.engine.connect() as conn:
             rows = conn.scalar(sa.select(sa.func.count()).where(Entry.job == name))
         record = self.app.jobs.get(id)
-        warnings = [each for each in self.caplog.records if (each.levelno, each.args) == (logging.WARNING, (name,))]
-        return record.error_class.split(".")[-1] if record.state == "dead" else record.state, rows, len(warnings)
+        logged = [each.msg for each in self.caplog.records if (each.levelno, each.args) == (logging.WARNING, (name,))]
+        state = record.error_class.split(".")[-1] if record.state == "dead" else record.state
+        if state == "TransactionMisuse":  # the attempt that crashes may have warned of the same changes
+            logged = [each for each in logged if each != side_writes.UNSAVED]
+        return state, rows, " ".join(sorted(WARNINGS.get(each, "undone") for each in logged))
 
     def close(self) -> None:
         for session in self.opened:
@@ -157,7 +164,7 @@ ENDINGS = {
     "": (ONCE, FAILS),
     "close": (ONCE, FAILS),
     "with": (ONCE, FAILS),
-    "flush close": (ONCE, FAILS_AND_WARNS),
+    "flush close": (ONCE, DISCARDS_AND_WARNS),
     "commit": (FAILS, REPEATS_AND_WARNS),
     "commit close": (FAILS, REPEATS_AND_WARNS),
     "commit with": (FAILS, REPEATS_AND_WARNS),
@@ -183,6 +190,9 @@ def test_the_table_of_sessions(shop: Shop, kind: str) -> None:  # contract: L9, 
         for ending, (own, other) in ENDINGS.items():
             shop.declare(kind, name := f"{spelling}: add {ending}".strip(), partial(function, get_session, ending))
             is_joined = (spelling, kind) == ("db.session", "job")
+            if spelling.startswith("async") and ending in {"close", "with"}:
+                expected[name] = LOSES_AND_WARNS
+                continue
             expected[name] = ONCE if is_joined else own if spelling.startswith("ctx.") else other
     assert shop.run() == expected
 
@@ -234,22 +244,8 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
     for how in "bulk", "text":
         case(REPEATS_AND_WARNS, how, "commit")(statement)
     for how in "bulk", "text", "enqueue":
-        case(FAILS_AND_WARNS, how, "close")(statement)
+        case(DISCARDS_AND_WARNS, how, "close")(statement)
     case(DISCARDS_AND_WARNS, "text", "rollback")(statement)
-
-    @case(ONCE)
-    def closed_while_handling_an_error(ctx: Context) -> None:
-        with suppress(KeyError), ctx.session() as session:
-            session.add(Entry(job=ctx.job))
-            raise KeyError
-
-    @case(ONCE)
-    async def async_closed_while_handling_an_error(ctx: Context) -> None:
-        with suppress(KeyError):
-            async with ctx.asession() as session:
-                session.add(entry := Entry(id="a flush would hide the KeyError", job=ctx.job))
-                raise KeyError
-        entry.id = None
 
     @case(DISCARDS_AND_WARNS)
     def celerys_result_backend(_: Context) -> None:
@@ -275,20 +271,20 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
         write(lambda _: shop.session(), "rollback", ctx)
 
     @case(DISCARDS_AND_WARNS)
-    def given_up_after_an_error(ctx: Context) -> None:
-        with suppress(KeyError), Session(shop.engine) as session:
+    def rolled_back_by_its_connection(ctx: Context) -> None:
+        with shop.engine.connect() as conn, Session(conn) as session:
             session.execute(insert(ctx))
-            raise KeyError
+            conn.rollback()
 
     @case(DISCARDS_AND_WARNS)
-    def update_of_no_row(_: Context) -> None:
-        with Session(shop.engine) as session:
-            session.execute(sa.update(Entry).where(Entry.id == -1).values(job=""))
+    def procedure(_: Context) -> None:
+        with suppress(sa.exc.DBAPIError), Session(shop.engine) as session:
+            session.execute(sa.text("CALL missing()"))
 
     @case(DISCARDS_AND_WARNS)
     def temporary_table(_: Context) -> None:
         with Session(shop.engine) as session:
-            session.execute(sa.text("CREATE TEMPORARY TABLE IF NOT EXISTS wanted (id int)"))
+            session.execute(sa.text("/* scratch */ CREATE TEMPORARY TABLE IF NOT EXISTS wanted (id int)"))
             session.execute(sa.text("INSERT INTO wanted VALUES (1)"))
 
     @case(REPEATS_AND_WARNS)
@@ -306,7 +302,7 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
         shop.app.jobs.cancel(shop.other.using(detached=True).enqueue().id, detached=True)
 
     def unseen(what: str, ctx: Context) -> None:
-        assert what in GUIDE.read_text().partition("Rowlock can't see")[2]
+        assert what in REFERENCE.read_text().partition("Rowlock can't see")[2]
         if what == "Core connection":  # as a log handler, an audit or a token refresh would write
             with shop.engine.begin() as conn:
                 conn.execute(insert(ctx))
@@ -332,7 +328,7 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
 @pytest.mark.rest
 @pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
 def test_djangos_orm_joins_only_djangos_application(database: Database, tmp_path: Path) -> None:  # contract: L9
-    assert "Django's ORM" in GUIDE.read_text().partition("Rowlock can't see")[2]
+    assert "Django's ORM" in REFERENCE.read_text().partition("Rowlock can't see")[2]
     program = f"""
         from rowlock import App, Context
         plain = App({database.url!r})
@@ -360,6 +356,8 @@ def test_djangos_orm_joins_only_djangos_application(database: Database, tmp_path
 
 @pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
 def test_a_step_answers_only_for_its_own_changes(shop: Shop) -> None:  # contract: L9, U4
+    shop.declare("step", "the first of the process", lambda _: None)
+    shop.run()
     loaded = threading.local()
     with shop.engine.begin() as conn:
         conn.execute(sa.insert(Entry).values(id=-1, job="old"))
@@ -378,11 +376,11 @@ def test_a_step_answers_only_for_its_own_changes(shop: Shop) -> None:  # contrac
         "changed": (load, lambda _: setattr(loaded.entry, "job", "new"), FAILS),
         "set to its value": (load, lambda _: setattr(loaded.entry, "job", "old"), QUIET),
         "deleted": (load, lambda _: db.session.delete(loaded.entry), FAILS),
-        "enqueued": (load, lambda _: shop.other.using(db.session).enqueue(), FAILS_AND_WARNS),
+        "enqueued": (load, lambda _: shop.other.using(db.session).enqueue(), DISCARDS_AND_WARNS),
     }
     for name, (before, function, _) in cases.items():
         shop.declare("step", name, function, before)
-    assert shop.run() == {name: verdict for name, (_, _, verdict) in cases.items()}
+    assert shop.run().items() >= {name: verdict for name, (_, _, verdict) in cases.items()}.items()
 
 
 @pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
@@ -392,7 +390,7 @@ def test_flasks_session_with_another_url_is_reported(
     with closing(Shop(migrated_database, caplog, ROWLOCK_DATABASE_URL=migrated_database.url)) as shop:
         shop.declare("job", "add", partial(write, lambda _: db.session, ""))
         shop.declare("job", "commit", partial(write, lambda _: db.session, "commit"))
-        assert shop.run() == {"add": FAILS_AND_WARNS, "commit": REPEATS_AND_WARNS}
+        assert shop.run() == {"add": FAILS, "commit": REPEATS_AND_WARNS}
 
 
 @pytest.mark.databases("sqlite", "postgresql", reason="savepoints are the same on MySQL")
@@ -405,17 +403,10 @@ def test_flasks_session_loses_no_enqueue_in_silence(shop: Shop) -> None:  # cont
             getattr(db.session, call)()
         assert calls != "close" or entry.job == ctx.job
 
-    def closed_by(error: type[Exception], ctx: Context) -> None:
-        with suppress(error), closing(db.session):
-            db.session.add(Entry(job=ctx.job))
-            raise error
-
-    for calls in "close", "remove", "rollback", "commit rollback":
+    kept = dict.fromkeys(["close", "remove", "commit rollback", "close rollback"], ONCE)
+    for calls in *kept, "rollback":
         shop.declare("job", calls, partial(handler, calls))
-    for error in KeyError, Drop:
-        shop.declare("job", error.__name__, partial(closed_by, error))
-    kept = {"close": ONCE, "remove": ONCE, "commit rollback": ONCE}
-    assert shop.run() == {**kept, "rollback": DISCARDS_AND_WARNS, "KeyError": QUIET, "Drop": ONCE}
+    assert shop.run() == {**kept, "rollback": ("succeeded", 0, "undone")}
     assert {each.key for each in shop.app.jobs.list(job="other").items} == set(kept)
 
 
@@ -443,7 +434,194 @@ async def test_a_job_is_not_blamed_for_its_neighbours(shop: Shop, is_shared: boo
         has_changed.set()
         await ended.wait()
     assert shop.verdict("reader", id) == (DISCARDS_AND_WARNS if is_shared else QUIET)  # its query has flushed
-    assert "expunge_all" not in vars(shared)
+    assert "_close_impl" not in vars(shared)
+
+
+ALL_DATABASES = pytest.mark.databases("sqlite", "postgresql", "mariadb", "mysql", reason="no other session writes")
+
+
+def declare_all(shop: Shop, cases: dict[Any, object], *arguments: object) -> dict[str, object]:
+    """Declare a transactional job for each function, and return the expected verdicts."""
+    for function in cases:
+        shop.declare("job", function.__name__, partial(function, *arguments))
+    return {function.__name__: verdict for function, verdict in cases.items()}
+
+
+@ALL_DATABASES
+@pytest.mark.parametrize("get", [Context.session, lambda _: db.session()], ids=["ctx", "flask"])
+def test_closing_the_handlers_session_keeps_its_changes(shop: Shop, get: Any) -> None:
+    # contract: L9
+    def in_except(ctx: Context) -> None:
+        try:
+            raise KeyError
+        except KeyError:
+            with closing(get(ctx)) as session:
+                session.add(entry := Entry(job=ctx.job))
+            assert entry.id is not None
+
+    def in_finally(ctx: Context) -> None:
+        with suppress(KeyError), closing(get(ctx)) as session:
+            session.add(Entry(job=ctx.job))
+            raise KeyError
+
+    def in_savepoint(ctx: Context) -> None:
+        with get(ctx).begin_nested():
+            write(get, "with", ctx)
+
+    def failed_block(ctx: Context) -> None:
+        write(get, "", ctx)
+        with suppress(KeyError), get(ctx) as session:
+            session.add(Entry(job=ctx.job))
+            raise KeyError
+
+    def outcome(ctx: Context) -> None:
+        with get(ctx) as session:
+            session.add(Entry(job=ctx.job))
+            raise Drop
+
+    def failed_flush(ctx: Context) -> None:
+        with closing(get(ctx)) as session:
+            session.add(Entry(id=-1))
+
+    def failed_flush_and_error(ctx: Context) -> None:
+        with closing(get(ctx)) as session:
+            session.add(Entry(id=-1))
+            raise KeyError
+
+    def failed_statement(ctx: Context) -> None:
+        with closing(get(ctx)) as session:
+            session.execute(sa.insert(Entry).values(id=-1))
+
+    with shop.engine.begin() as conn:
+        conn.execute(sa.insert(Entry).values(id=-1))
+    cases: dict[Any, object] = dict.fromkeys([in_except, in_finally, in_savepoint, failed_block, outcome], ONCE)
+    cases |= dict.fromkeys([failed_flush, failed_statement], ("IntegrityError", 0, ""))
+    expected = declare_all(shop, {**cases, failed_flush_and_error: ("KeyError", 0, "")})
+    assert shop.run() == expected
+
+
+@ALL_DATABASES
+def test_only_a_certain_loss_fails_the_attempt(shop: Shop) -> None:  # noqa: C901 - a table
+    # contract: L9
+    engine = create_async_engine(shop.database.async_url, poolclass=sa.NullPool)
+
+    def closed_in_except(ctx: Context) -> None:
+        try:
+            raise KeyError
+        except KeyError:
+            write(lambda _: Session(shop.engine), "with", ctx)
+
+    def given_up(ctx: Context) -> None:
+        with suppress(KeyError), Session(shop.engine) as session:
+            session.add(Entry(job=ctx.job))
+            raise KeyError
+
+    def expunged(ctx: Context) -> None:
+        write(lambda _: Session(shop.engine), "expunge_all close", ctx)
+
+    def merged(ctx: Context) -> None:
+        with Session(shop.engine) as session:
+            session.add(entry := Entry(job=ctx.job))
+            ctx.session().merge(entry)
+
+    def merged_after_close(ctx: Context) -> None:
+        with Session(shop.engine) as session:
+            session.add(entry := Entry(job=ctx.job))
+        ctx.session().merge(entry)
+
+    def crashed(ctx: Context) -> None:
+        if ctx.attempt == 1:
+            write(lambda _: shop.session(), "", ctx)
+
+    async def async_given_up(ctx: Context) -> None:
+        with suppress(KeyError):
+            async with AsyncSession(engine) as session:
+                session.add(Entry(job=ctx.job))
+                raise KeyError
+
+    async def async_left_open(ctx: Context) -> None:
+        await awrite(lambda _: AsyncSession(engine), "", ctx)
+
+    async def in_another_task(ctx: Context) -> None:
+        await asyncio.create_task(async_left_open(ctx))
+
+    async def own_block_in_savepoint(ctx: Context) -> None:
+        async with ctx.asession().begin_nested():
+            await awrite(Context.asession, "with", ctx)
+        with suppress(KeyError):
+            async with ctx.asession() as session:
+                session.add(Entry(job=ctx.job))
+                raise KeyError
+
+    expected = declare_all(
+        shop,
+        {expunged: QUIET}
+        | dict.fromkeys([closed_in_except, async_left_open], FAILS)
+        | dict.fromkeys([given_up, crashed, async_given_up, in_another_task], LOSES_AND_WARNS)
+        | dict.fromkeys([merged, merged_after_close, own_block_in_savepoint], ONCE),
+    )
+    assert shop.run() == expected
+
+
+@ALL_DATABASES
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_long_lived_session_fails_each_attempt(shop: Shop, is_open: bool) -> None:  # contract: L9
+    with shop.engine.begin() as conn:
+        conn.execute(sa.insert(Entry).values(id=-1))
+    session = shop.session()
+    if is_open:
+        session.scalar(sa.select(1))
+
+    @shop.app.job(name="pay", transactional=True)
+    def pay() -> None:
+        session.get_one(Entry, -1).job = "pay"
+
+    assert shop.run() == {"pay": FAILS}
+    assert not session.dirty
+    assert not session.dispatch.do_orm_execute, "on SQLAlchemy 2.0, any such listener breaks yield_per"
+
+
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+def test_a_session_that_an_earlier_job_has_left_open_is_watched(shop: Shop) -> None:  # contract: L9
+    session = shop.session()
+
+    @shop.app.job(name="update", transactional=True)
+    def update(ctx: Context) -> None:
+        session.execute(sa.select(1) if ctx.attempt == 1 else insert(ctx))
+        if ctx.attempt == 1:
+            raise ConnectionError
+
+    assert shop.run() == {"update": DISCARDS_AND_WARNS}
+
+
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+async def test_concurrent_handlers_answer_for_their_own_sessions(shop: Shop) -> None:  # contract: L9
+    engine, both = create_async_engine(shop.database.async_url, poolclass=sa.NullPool), asyncio.Barrier(2)
+
+    async def handler(ctx: Context) -> None:
+        session = AsyncSession(engine) if ctx.job == "wrong" else ctx.asession()
+        session.add(Entry(job=ctx.job))
+        await asyncio.wait_for(both.wait(), BOUND)
+
+    for name in "wrong", "right":
+        shop.app.job(name=name, transactional=True, max_attempts=1)(handler)
+    assert await asyncio.to_thread(shop.run) == {"wrong": FAILS, "right": ONCE}
+
+
+@pytest.mark.rest
+@pytest.mark.databases("sqlite", reason="the database plays no part")
+def test_a_worker_without_transactions_watches_no_session(migrated_database: Database) -> None:
+    program = f"""
+from sqlalchemy.orm import Session
+from rowlock import App
+app = App({migrated_database.url!r}, max_attempts=1, timeout=5)
+@app.job(name="plain")
+def plain(): ...
+plain.enqueue()
+assert app.run_burst()
+assert not Session().dispatch.after_transaction_create
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 @pytest.mark.databases("sqlite", reason="only SQLite has one writer")
@@ -451,7 +629,24 @@ def test_on_sqlite_the_warning_explains_the_lock_timeout(shop: Shop) -> None:  #
     impatient = sa.create_engine(shop.database.sync_url.update_query_dict({"timeout": "0"}), poolclass=sa.NullPool)
     shop.declare("job", "commit", partial(write, lambda _: shop.session(bind=impatient), "commit"))
     shop.declare("job", "add", partial(write, lambda _: shop.session(bind=impatient), ""))
-    assert shop.run() == {"commit": ("OperationalError", 0, 1), "add": FAILS}
+    assert shop.run() == {"commit": ("OperationalError", 0, "wrote"), "add": FAILS}
+
+
+@pytest.mark.databases("sqlite", reason="the database plays no part")
+def test_a_fastapi_dependency_that_a_job_reuses_is_watched(shop: Shop) -> None:  # contract: L9
+    def get_session() -> Iterator[Session]:
+        with closing(Session(shop.engine)) as session:
+            yield session
+
+    def by_block(ctx: Context) -> None:
+        with contextmanager(get_session)() as session:
+            session.add(Entry(job=ctx.job))
+
+    def by_next(ctx: Context) -> None:
+        next(get_session()).add(Entry(job=ctx.job))
+
+    expected = declare_all(shop, {by_block: FAILS, by_next: FAILS})
+    assert shop.run() == expected
 
 
 @pytest.mark.databases("sqlite", reason="a second file is the cheapest second installation")

@@ -36,6 +36,8 @@ PRIVATE = [
     # store/dialects/postgresql/session.py: no prepared statements behind a pooler
     ("_prepared_statement_cache", "dialects.postgresql.asyncpg.AsyncAdapt_asyncpg_connection"),
     ("_prepared_statement_name_func", "dialects.postgresql.asyncpg.AsyncAdapt_asyncpg_connection"),
+    ("_close_impl", "orm.Session"),  # side_writes.py: sees the changes that closing drops
+    ("_merge", "orm.Session"),  # handler_transaction.py: sees each merged object
     ("_sa_class_manager", "orm.base"),  # model/payload/model_id.py: recognizes a mapped class
 ]
 ADDED_LATER = {"_async_soft_close": (2, 0, 44)}

@@ -533,7 +533,6 @@ class Job(ConfiguredJob[P, H]):
         self._handler = handler
         self.__name__: str = name.rpartition(".")[2]
         self._decorator_hint = ""
-        self._was_warned_of_enqueue = False
         self._is_async: bool = inspect.iscoroutinefunction(handler)
         self.name = name
         self._site = site

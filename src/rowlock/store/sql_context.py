@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from functools import cached_property
 from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -75,6 +74,7 @@ class SqlContext:
         """The unreadable rows that this process has logged."""
         self.discarded: Counter[str] = Counter()
         """How often each job was enqueued after its session's last commit, and lost. Tenants count in `main`."""
+        self.warned: set[tuple[str, str]] = set()
         self.saves_schemas = True
         """Whether to write payload schemas. False in a test's transaction, where the INSERT would block other tests."""
         self.save_schemas_after = 0.0
@@ -111,15 +111,11 @@ class SqlContext:
         """Return a command for this database, in backticks."""
         return f"`{self.program} {shlex.join([*map(str, words), *self.database_option])}`"
 
-    @cached_property
-    def _warned(self) -> set[tuple[str, str]]:
-        return set() if self.main is None else self.main._warned  # noqa: SLF001 - the same class
-
-    def warn_once(self, message: str, job: str) -> None:
-        """Log a warning about a job, unless this process has done so. `message` has a `%r` for the job's name."""
-        if (message, job) not in self._warned:
-            self._warned.add((message, job))
-            logging.getLogger("rowlock").warning(message, job)
+    def warn_once(self, message: str, job: str, *args: object) -> None:
+        """Log a warning about a job, unless this process has done so. `message` formats `job`, then `args`."""
+        if (message, job) not in (warned := (self.main or self).warned):
+            warned.add((message, job))
+            logging.getLogger("rowlock").warning(message, job, *args)
 
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""

@@ -596,16 +596,13 @@ class StepRunner:
         return value
 
     def _warn_of_enqueue(self) -> None:
-        enqueued, record = self._running.backend.enqueued_outside_steps, self._running.record
-        if enqueued is None or self._job._was_warned_of_enqueue:
-            return
-        self._job._was_warned_of_enqueue = True
-        log.warning(
-            "%s enqueued %r outside of a step, and now waits. Each wake-up repeats that enqueue, and a key doesn't "
-            "prevent it. Enqueue in a step, as in ctx.transaction(name, lambda: job.enqueue(…).id).",
-            job_label(record.id, record.job, self._db.name),
-            enqueued,
-        )
+        if (enqueued := self._running.backend.enqueued_outside_steps) is not None:
+            self._db.warn_once(
+                "Job %r enqueued %r outside of a step, and now waits. Each wake-up repeats that enqueue, and a key "
+                "doesn't prevent it. Enqueue in a step, as in ctx.transaction(name, lambda: job.enqueue(…).id).",
+                self._job.name,
+                enqueued,
+            )
 
 
 def _codec_of(name: str, function: Callable[..., Any], *, is_async: bool) -> WireType[Any]:

@@ -6,11 +6,11 @@ thread or task calls them sequentially.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Generator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from math import ceil
-from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
+from weakref import WeakSet
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock.errors import TransactionMisuse
+from rowlock.model.outcomes import Outcome
 from rowlock.model.settlement import Settlement
 from rowlock.store.connections.driver.connection_events import listen
 from rowlock.store.connections.driver.sockets import shut
@@ -32,7 +33,7 @@ from rowlock.store.types import JOINED, WHOLE, SettleResult
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_OWNER = "rowlock_handler"
+OWNER = "rowlock_handler"
 """The entry in an ORM session's `info` for its `HandlerTransaction`."""
 INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
@@ -53,6 +54,8 @@ class HandlerTransaction:
     """Whether the commit of a settlement was sent, and its outcome is unknown."""
     joins = 0
     """The number of writes, such as enqueues, that have joined the transaction without being given a connection."""
+    close_error: Exception | None = None
+    """The error that kept a session's `close` from saving its changes. `finish` raises it."""
 
     def __init__(
         self,
@@ -73,8 +76,9 @@ class HandlerTransaction:
         self._is_ending = False
         """Whether Rowlock is ending the transaction, so that commit and rollback are allowed."""
         self._ended = False
-        self._flushes = 0
-        """The number of ORM flushes in progress. A failed flush may roll back, which `finish` detects."""
+        self._allowed_rollbacks = 0
+        self.merged: WeakSet[object] = WeakSet()
+        """The states of the objects whose changes `merge` has copied into the handler's session."""
         self.dropped = False
         """Whether a cancelled handler may have left a query in flight, which makes the connection unusable."""
         self._listener_removers: list[Callable[[], None]] = []
@@ -105,7 +109,7 @@ class HandlerTransaction:
         """Return the transaction's one session for a sync handler. Raises `TransactionMisuse`."""
         self._require(what, is_async=False)
         if self._session is None:
-            self._session = _Session(self.sync, join_transaction_mode="rollback_only", info={_OWNER: self})
+            self._session = _Session(self.sync, join_transaction_mode="rollback_only", info={OWNER: self})
         return self._session
 
     def async_connection(self, what: str) -> AsyncConnection:
@@ -122,7 +126,7 @@ class HandlerTransaction:
                 self.aconnection,
                 sync_session_class=_Session,
                 join_transaction_mode="rollback_only",
-                info={_OWNER: self},
+                info={OWNER: self},
             )
         return self._asession
 
@@ -217,8 +221,9 @@ class HandlerTransaction:
 
         Raises `TransactionMisuse`, any error from the flush, and database errors after an outage or a conflict.
         """
-        session = self.orm_session
-        if session is not None:
+        if self.close_error is not None:
+            raise self.close_error
+        if (session := self.orm_session) is not None:
             session.flush()
         try:
             self.sync.exec_driver_sql(f"RELEASE SAVEPOINT {self._mark}")
@@ -309,8 +314,7 @@ class HandlerTransaction:
         """Mark the transaction as ended without sending any SQL. The caller must close the connection."""
         self._raw = None
         self._is_ending = self._ended = True
-        session = self.orm_session
-        if session is not None:
+        if (session := self.orm_session) is not None:
             session.expunge_all()
 
     def cut_off(self) -> None:
@@ -351,16 +355,16 @@ class HandlerTransaction:
             _refuse("commit")
 
     @contextmanager
-    def flushing(self) -> Generator[None]:
-        """Allow a failed ORM flush to roll back, so that the handler sees the real error."""
-        self._flushes += 1
+    def allowing_rollback(self) -> Generator[None]:
+        """Allow an ORM session to roll back, as a failed flush does. `finish` detects that."""
+        self._allowed_rollbacks += 1
         try:
             yield
         finally:
-            self._flushes -= 1
+            self._allowed_rollbacks -= 1
 
     def _refuse_rollback(self, _conn: Connection) -> None:
-        if not self._is_ending and not self._flushes:
+        if not self._is_ending and not self._allowed_rollbacks:
             _refuse("roll back")
 
 
@@ -371,7 +375,42 @@ def _refuse(what: str) -> NoReturn:
     )
 
 
-class _Session(Session):
+class JoinedSession(Session):
+    """An ORM session whose changes commit with a handler's transaction, also if the handler closes it."""
+
+    def close(self) -> None:
+        """Flush the changes, and detach the objects. An open `begin_nested()` stays open."""
+        try:
+            if self.is_active:
+                self.flush()
+                if self.join_transaction_mode == "create_savepoint" and not self.in_nested_transaction():
+                    self.expunge_all()  # first, or the commit would expire the objects
+                    self.commit()  # ends the session's savepoint, or a later `rollback()` would undo the changes
+        except Exception as error:  # noqa: BLE001 - in a `finally` block, it would hide the handler's exception
+            self.info[OWNER].close_error = error
+        if not self.is_active and not self.in_nested_transaction():
+            Session.rollback(self)  # the failed flush has rolled back already, and this only resets the session
+        self.expunge_all()
+
+    reset = close
+
+    def __enter__(self) -> Self:
+        self.flush()  # so that an error in the block doesn't discard earlier changes
+        return self
+
+    def __exit__(self, type_: object, value: object, traceback: object) -> None:
+        with closing(self):
+            if value is None and self.is_active:
+                self.flush()
+            elif not isinstance(value, Outcome):
+                self.expunge_all()
+
+    def _merge(self, state: Any, *args: Any, **kwargs: Any) -> Any:
+        self.info[OWNER].merged.add(state)  # unlike `merge`, this also sees the related objects
+        return super()._merge(state, *args, **kwargs)
+
+
+class _Session(JoinedSession):
     """An ORM session in the attempt's transaction, which handlers can't commit or roll back."""
 
     def commit(self) -> None:
@@ -386,24 +425,15 @@ class _Session(Session):
         return super().begin(nested=True)
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
-        owner: HandlerTransaction = self.info[_OWNER]
-        with owner.flushing():
+        owner: HandlerTransaction = self.info[OWNER]
+        with owner.allowing_rollback():
             super().flush(objects)
-
-    def close(self) -> None:
-        """Keep the changes that closing would drop. A flush could hide an exception, so then leave them to `finish`."""
-        if sys.exception() is None:
-            if self.is_active:
-                self.flush()
-            super().close()
-
-    reset = close
 
 
 class _AsyncSession(AsyncSession):
-    async def close(self) -> None:
-        if sys.exception() is None:  # the sync session runs in a greenlet, which doesn't see the exception
-            await super().close()
+    async def __aenter__(self) -> Self:
+        await self.run_sync(lambda session: session.__enter__())
+        return self
 
     async def __aexit__(self, type_: object, value: object, traceback: object) -> None:
-        await self.close()  # not in a task of its own, which wouldn't see it either
+        await self.run_sync(lambda session: session.__exit__(type_, value, traceback))

@@ -59,13 +59,13 @@ def require(conn: Connection, db: Database) -> None:
         raise _wrong_database_error(conn, db)
 
 
-def leads_to(db: Database, engine: Engine) -> bool:
+def leads_to(db: Database, engine: Engine, *, may_connect: bool = True) -> bool:
     """Return whether an application's engine is known to point to `db`. Another URL costs one connection, once."""
     if engine.url == db.url and db.url.database:
         return True
     known = db.per_process(_known_engines)
     with suppress(Exception), ExitStack() as stack:  # Rowlock doesn't support its database, or it can't connect
-        if engine not in known and _same_kind(engine, db):
+        if may_connect and engine not in known and _same_kind(engine, db):
             db.installation = db.installation or db.run(migrations.verify)
             # The application's pool may be exhausted, and an error on one of its connections could end a transaction.
             pool = engine.pool.recreate()

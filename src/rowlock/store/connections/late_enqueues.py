@@ -39,7 +39,7 @@ _of_connection: weakref.WeakKeyDictionary[Connection, _SinceCommit] = weakref.We
 
 
 def follows_commit(conn: Connection) -> bool:
-    """Return whether a session has begun to use this connection after a commit."""
+    """Return whether the connection belongs to a session that has committed before, and hasn't been closed since."""
     return conn in _of_connection
 
 
@@ -49,7 +49,6 @@ def expect_commit(conn: Connection, db: SqlContext, names: Iterable[str]) -> Non
         since.jobs.update(dict.fromkeys(names, db.main or db))
         listen(conn, "commit", _on_connection_commit)
         listen(conn, "rollback", _on_connection_rollback)
-        listen(conn, "rollback_savepoint", _on_connection_rollback)
 
 
 def message(name: str) -> str:
@@ -65,7 +64,7 @@ def _on_connection_commit(conn: Connection) -> None:
         since.jobs.clear()
 
 
-def _on_connection_rollback(conn: Connection, *_: object) -> None:
+def _on_connection_rollback(conn: Connection) -> None:
     if (since := _of_connection.get(conn)) is not None:
         since.is_undone = True
 
@@ -103,4 +102,4 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
     for name, db in lost.items():
         db.discarded[name] += 1
         if (count := db.discarded[name]) <= LOGGED or str(count).rstrip("0") == "1":
-            log.error("%s This is loss %d of that job in this process.", message(name), count)
+            log.error("%s Jobs with this name that this process has lost so far: %d.", message(name), count)

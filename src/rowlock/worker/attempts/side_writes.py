@@ -1,49 +1,58 @@
 """Watch the other ORM sessions that a handler uses while its transaction is open.
 
-Changes that such a session leaves unsaved are lost, so they fail the attempt. Its writes commit by themselves and can
-repeat, so they get a warning. A Core connection isn't watched: it is the way to write separately on purpose.
+A change that such a session has certainly lost fails the attempt. Other unsaved changes get a warning, and so do all
+writes. A Core connection isn't watched: it is the way to write separately on purpose.
 
-The listeners are on `Session` and on single connections. One on `Engine` would slow down Rowlock's own statements
-(`direct.py`). They find the transaction in a context variable, so they never see another job or a web request.
+Don't listen on `Engine`, which slows down Rowlock's own statements (`direct.py`), or for `do_orm_execute`, which breaks
+`yield_per` with `selectinload` on SQLAlchemy 2.0. A context variable keeps other jobs and web requests out of sight.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
-from collections.abc import Generator
+import threading
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, attributes, object_mapper
+from sqlalchemy.ext.asyncio import async_session
+from sqlalchemy.orm import Session, object_mapper
+from sqlalchemy.orm.attributes import instance_state
 
 from rowlock.errors import TransactionMisuse
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.driver.connection_events import listen
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.installation import leads_to
-from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.worker.attempts.stray_tasks import TaskOwner, current
 
 _WRITE = re.compile(
-    r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\s",
+    r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\s",
     re.IGNORECASE | re.DOTALL,
 )
-_TEMPORARY = re.compile(r"\s*CREATE\s+TEMP", re.IGNORECASE)
+WROTE = (
+    "Job %r wrote through another session while its transaction was open. That write isn't part of the transaction, so "
+    "it can repeat or be lost. Use ctx.session() or ctx.asession(). To write separately on purpose, use a Core "
+    "connection, except on SQLite, which has only one writer."
+)
+UNSAVED = (
+    "Job %r left changes unsaved in another session. They are lost, unless that session is still open and commits "
+    "later. Use ctx.session() or ctx.asession(). To discard them on purpose, roll that session back."
+)
 _WATCH = "rowlock_watch"
 """The entry in a session's `info` for its `Watch`."""
-Changes = dict[int, list[object]]
-"""A session's changed objects by their `id`. Each list has the object, and then the values that have come and gone."""
 
 _watch: ContextVar[Watch | None] = ContextVar("rowlock_side_writes", default=None)
 _used: WeakKeyDictionary[TaskOwner, WeakSet[Session]] = WeakKeyDictionary()
-"""The sessions of each attempt. A step can change an object that was loaded before it, and no event tells of that."""
-_connections: WeakKeyDictionary[Session, WeakSet[Connection]] = WeakKeyDictionary()
-_uncommitted: dict[Connection, Watch] = {}
+"""The sessions of each attempt. SQLAlchemy emits no session event when a step changes an object that is loaded."""
+_session_of: WeakKeyDictionary[Connection, ref[Session]] = WeakKeyDictionary()
+_installing = threading.Lock()
 
 
 class Watch:
@@ -53,16 +62,14 @@ class Watch:
         self.transaction = transaction
         self.is_open = True
         self.has_written = False
-        self.is_flushing_earlier = False
-        """Whether a session is flushing only changes from before the transaction, as its next query does."""
-        self.is_same = cache(partial(leads_to, db))
-        self.earlier: WeakKeyDictionary[Session, Changes] = WeakKeyDictionary()
+        self.is_same: Callable[..., bool] = cache(partial(leads_to, db))
+        self.caller = _task_or_thread()
+        self.earlier: WeakKeyDictionary[Session, dict[object, list[object]]] = WeakKeyDictionary()
         """The watched sessions, each with the changes that it had before. Those aren't this transaction's."""
         self.shared: WeakSet[Session] = WeakSet()
-        """The sessions that concurrent jobs use, too. Nobody can tell whose changes they have."""
-        self.dropped: dict[int, object] = {}
-        """The changed objects of sessions that were closed."""
-        self.with_temporary_tables: WeakSet[Connection] = WeakSet()
+        """The sessions that another job, task or thread uses. That one may still commit."""
+        self.dropped: dict[object, tuple[object, bool]] = {}
+        """The changed objects of closed sessions, each with whether the handler certainly meant to save it."""
         self._kept: list[Session] = []
         """Sessions that must outlive their variables. Keeping all would keep their connections from the pool."""
 
@@ -70,65 +77,63 @@ class Watch:
         """Begin to watch a session."""
         session.info[_WATCH], self.earlier[session] = self, _changes(session)
         self._kept = [session, *(each for each in self._kept if each.new or each.dirty or each.deleted)]
-        session.expunge_all = partial(self._before_close, session)  # `close` calls this before it emits any event
-        for conn in _connections.get(session, ()):
-            self.add_connection(conn)
-
-    def add_connection(self, conn: Connection) -> None:
-        """Watch a session's statements. Its own events miss the `bulk_*` methods and enqueues."""
-        if conn is not self.transaction.sync and not conn.closed:
-            listen(conn, "before_cursor_execute", _before_statement)
-            listen(conn, "after_cursor_execute", _after_statement)
-            listen(conn, "commit", _forget)
+        private: Any = session  # closing emits no event before it drops the changes
+        private._close_impl = partial(self._close_session, session, private._close_impl, sys.exception())  # noqa: SLF001
 
     def finish(self) -> None:
-        """`HandlerTransaction.finish`, which first raises `TransactionMisuse` if another session has lost a change."""
-        for session in self.shared:
-            _on_rollback(session)
-        unsaved = [*self.dropped.values(), *(each for session in list(self.earlier) for each in self.unsaved(session))]
-        if unsaved or self in _uncommitted.copy().values():
-            classes = ", ".join(sorted({type(each).__name__ for each in unsaved})) or "uncommitted statements"
+        """Raise `TransactionMisuse` if another session has lost a change. Otherwise finish the transaction."""
+        merged = self.transaction.merged
+        lost = [each for state, (each, is_meant) in self.dropped.items() if is_meant and state not in merged]
+        for session in list(self.earlier):
+            if session not in self.shared and (unsaved := self._unsaved(session)):
+                lost += unsaved
+                with suppress(Exception), self.transaction.allowing_rollback():  # it may use the handler's connection
+                    session.rollback()  # or a long-lived session would carry the changes into the next attempt
+        if lost:
+            self.dropped.clear()
+            classes = ", ".join(sorted({type(each).__name__ for each in lost}))
             raise TransactionMisuse(
                 f"The handler left unsaved changes ({classes}) in a session that Rowlock doesn't commit, so they would "
                 "be lost. Make them through ctx.session() or ctx.asession(). To discard them, roll that session back."
             )
         self.transaction.finish()
 
-    def close(self) -> None:
-        """Stop watching."""
-        self.is_open, self._kept = False, []
-        for session in list(self.earlier):
-            vars(session).pop("expunge_all", None)
+    def close(self) -> bool:
+        """Stop watching. Return whether any session, open or closed, has left a change unsaved."""
+        self.is_open, self._kept, sessions = False, [], list(self.earlier)
+        for session in sessions:
+            vars(session).pop("_close_impl", None)
             session.info.pop(_WATCH, None)
-        for conn, watch in _uncommitted.copy().items():
-            if watch is self:
-                _forget(conn)
+        self.is_same = partial(self.is_same, may_connect=False)  # an async engine can't connect from here
+        with suppress(RuntimeError):  # another thread is changing its session
+            return bool(self.dropped.keys() - self.transaction.merged) or any(map(self._unsaved, sessions))
+        return True
 
-    def unsaved(self, session: Session) -> list[object]:
+    def _unsaved(self, session: Session) -> list[object]:
         """Return the objects of this database that were changed in the transaction, and haven't been flushed."""
         earlier, unsaved = self.earlier[session], list[object]()
-        for key, change in () if session in self.shared else _changes(session).items():
-            if list(map(id, change)) != list(
-                map(id, earlier.get(key, ()))
-            ):  # `==` fails for arrays and SQL expressions
+        for state, change in _changes(session).items():
+            # Compare ids, because `==` fails for arrays and SQL expressions.
+            is_new = list(map(id, change)) != list(map(id, earlier.get(state, ())))
+            if is_new and state not in self.transaction.merged:
                 with suppress(Exception):  # the session can't tell the object's database
                     bind = session.get_bind(object_mapper(change[0]))
                     unsaved += change[:1] if bind is self.transaction.sync or self.is_same(bind.engine) else []
         return unsaved
 
-    def _before_close(self, session: Session) -> None:
-        unsaved = self.unsaved(session)
-        if sys.exception() is None:
-            self.dropped.update({id(each): each for each in unsaved})
-        else:  # the handler may catch the exception, and mean to do without these changes
-            self.has_written |= bool(unsaved)
-            _on_rollback(session)
-        type(session).expunge_all(session)
+    def _close_session(self, session: Session, close: Any, old_error: object, *args: Any, **kwargs: Any) -> None:
+        # The handler may catch a new exception, and mean to do without the changes. An async session can't see it.
+        is_new = sys.exception() is not None and sys.exception() is not old_error
+        is_meant = not is_new and async_session(session) is None and _watch_here() is self
+        self.dropped.update({instance_state(each): (each, is_meant) for each in self._unsaved(session)})
+        close(*args, **kwargs)
 
 
 @contextmanager
 def watching(db: Database, job: str, transaction: HandlerTransaction) -> Generator[Watch]:
-    """Watch the sessions that the block uses. At its end, warn if one has written, once for each job."""
+    """Watch the sessions that the block uses. At its end, warn of their writes and unsaved changes, once per job."""
+    with _installing:
+        _install()
     _watch.set(watch := Watch(db, transaction))
     try:
         if (attempt := current.get()) is not None:
@@ -136,22 +141,35 @@ def watching(db: Database, job: str, transaction: HandlerTransaction) -> Generat
                 _on_use(session)
         yield watch
     finally:
-        watch.close()
+        if watch.close():
+            db.warn_once(UNSAVED, job)
         if watch.has_written:
-            db.warn_once(
-                "Job %r wrote through another session while its transaction was open. That write isn't part of the "
-                "transaction, so it can repeat or be lost. Use ctx.session() or ctx.asession(). To write separately "
-                "on purpose, use a Core connection, as in `with engine.begin() as connection:`.",
-                job,
-            )
+            db.warn_once(WROTE, job)
 
 
-def _changes(session: Session) -> Changes:
-    changes: Changes = {id(each): [each, "deleted"] for each in session.deleted}
+@cache
+def _install() -> None:
+    """Listen to all sessions from now on. Programs without a handler's transaction never do."""
+    event.listen(Session, "after_transaction_create", _on_use)
+    event.listen(Session, "loaded_as_persistent", _on_use)  # the session's transaction may be older than the listeners
+    event.listen(Session, "before_attach", _on_attach)
+
+
+def _changes(session: Session) -> dict[object, list[object]]:
+    """Return the changed objects by their states. Each list has the object, and the values that have come and gone."""
+    changes: dict[object, list[object]] = {instance_state(each): [each, "deleted"] for each in session.deleted}
     for each in (*session.new, *filter(session.is_modified, session.dirty)):
-        histories = [attribute.history for attribute in attributes.instance_state(each).attrs]
-        changes[id(each)] = [each, *(value for history in histories for value in (*history.added, *history.deleted))]
+        histories = [attribute.history for attribute in instance_state(each).attrs]
+        values = [value for history in histories for value in (*history.added, *history.deleted)]
+        changes[instance_state(each)] = [each, *values]
     return changes
+
+
+def _task_or_thread() -> object:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return threading.current_thread()
 
 
 def _watch_here() -> Watch | None:
@@ -159,71 +177,35 @@ def _watch_here() -> Watch | None:
     return watch if watch is not None and watch.is_open else None  # a task can outlive the transaction
 
 
-def _before_statement(conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
-    if (watch := _watch_here()) is None:
-        return
-    if _TEMPORARY.match(statement):
-        watch.with_temporary_tables.add(conn)
-    elif _WRITE.match(statement) and watch.is_same(conn.engine):
-        watch.has_written = True  # now, because on SQLite the statement fails: the handler has the write lock
-
-
-def _after_statement(conn: Connection, cursor: Any, statement: str, *_: Any) -> None:
-    if (watch := _watch_here()) is None or watch.is_flushing_earlier or conn in watch.with_temporary_tables:
-        return
-    if _WRITE.match(statement) and cursor.rowcount and watch.is_same(conn.engine) and not driver_autocommits(conn):
-        _uncommitted[conn] = watch
-
-
-def _forget(conn: Connection) -> None:
-    _uncommitted.pop(conn, None)
-
-
-@event.listens_for(Session, "after_transaction_create")
-def _on_use(session: Session, _transaction: object = None) -> None:
-    if (attempt := current.get()) is not None:
-        _used.setdefault(attempt, WeakSet()).add(session)
+def _on_use(session: Session, *_: object) -> None:
     watch, owner = _watch_here(), session.info.get(_WATCH)
-    if owner is not None and owner is not watch:
-        for each in filter(None, (owner, watch)):
-            each.shared.add(session)
-    elif owner is None and watch is not None and session is not watch.transaction.orm_session:
+    if watch is not None and session is watch.transaction.orm_session:
+        return
+    if (attempt := current.get()) is not None and session not in (used := _used.setdefault(attempt, WeakSet())):
+        used.add(session)
+        event.listen(session, "after_begin", _on_begin)
+    if owner is None and watch is not None:
         watch.add(session)
+    for each in filter(None, (owner, watch)):
+        if owner not in {None, watch} or _task_or_thread() is not each.caller:
+            each.shared.add(session)
 
 
-@event.listens_for(Session, "do_orm_execute")
-def _on_execute(state: ORMExecuteState) -> None:
-    _on_use(state.session)
-
-
-@event.listens_for(Session, "before_attach")
 def _on_attach(session: Session, instance: object) -> None:
     _on_use(session)
     if (watch := _watch_here()) is not None:
-        watch.dropped.pop(id(instance), None)  # its new session saves the changes
+        watch.dropped.pop(instance_state(instance), None)  # its new session saves the changes
 
 
-@event.listens_for(Session, "after_begin")
-def _on_begin(session: Session, _transaction: SessionTransaction, conn: Connection) -> None:
-    _connections.setdefault(session, WeakSet()).add(conn)
-    if (watch := _watch_here()) is not None:
-        watch.add_connection(conn)
+def _on_begin(session: Session, _transaction: object, conn: Connection) -> None:
+    """Watch a session's statements. Its own events miss queries, the `bulk_*` methods and enqueues."""
+    if (watch := _watch_here()) is None or conn is not watch.transaction.sync:
+        _session_of[conn] = ref(session)
+        listen(conn, "before_cursor_execute", _before_statement)
 
 
-@event.listens_for(Session, "before_flush")
-def _on_flush(session: Session, _context: object, _instances: object) -> None:
-    if (watch := _watch_here()) is not None and watch.earlier.get(session):
-        watch.is_flushing_earlier = not watch.unsaved(session)
-
-
-@event.listens_for(Session, "after_transaction_end")  # a flush has one, whether it fails or not
-def _on_end(_session: Session, _transaction: SessionTransaction) -> None:
-    if (watch := _watch_here()) is not None:
-        watch.is_flushing_earlier = False
-
-
-@event.listens_for(Session, "after_rollback")
-def _on_rollback(session: Session) -> None:
-    for conn in _connections.get(session, ()):
-        if not conn.closed:  # otherwise an earlier `close` has discarded its writes
-            _forget(conn)
+def _before_statement(conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+    if (session := _session_of[conn]()) is not None:
+        _on_use(session)
+    if (watch := _watch_here()) is not None and conn is not watch.transaction.sync and _WRITE.match(statement):
+        watch.has_written |= watch.is_same(conn.engine)  # before it runs, because on SQLite it times out
