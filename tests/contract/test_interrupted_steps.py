@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -221,6 +222,135 @@ def test_no_replay_ships_again_after_a_fallback(shop: Shop, then: str) -> None: 
     assert (shop.run(id), shop.calls[1:]) == (("dead", []) if "raise" in then else ("succeeded", ["mail"]))
 
 
+def pay_with_second_card(ctx: Context, call: Any) -> None:
+    try:
+        ctx.step("first card", call, "first card")
+    except StepFailed:
+        ctx.step("second card", call, "charge")
+
+
+@only_logic
+@pytest.mark.parametrize("end", ["Dead", "timeout", "failed alert", "failed second carrier"])
+def test_force_retries_the_latest_failure_however_the_job_has_ended(shop: Shop, end: str) -> None:  # contract: U5
+    call = carrier(shop, down := {"first card", "ship", "failed alert", "failed second carrier"})
+
+    @shop.job(max_attempts=1)
+    async def order(ctx: Context) -> None:
+        await asyncio.to_thread(pay_with_second_card, ctx, call)
+        for name in ("ship", end) if "carrier" in end else ("ship",):
+            with suppress(StepFailed):
+                await ctx.astep(name, call, name)
+                return
+        await ctx.astep("alert", call, end if "alert" in end else "alert")
+        if end == "timeout":
+            await hang_until_timeout()
+        raise Dead("no carrier")
+
+    id = order.enqueue().id
+    assert shop.run(id) == "dead"
+    facts = shop.t.jobs.explain(id).facts
+    assert (facts["failed_steps"], facts["later_steps"]) == (["ship", end] if "carrier" in end else ["ship"], ["alert"])
+    down -= {"first card", "ship"}
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), [each for each in shop.calls if each != "alert"]) == ("succeeded", ["charge", "ship"])
+
+
+@only_logic
+@pytest.mark.parametrize("stops_in", ["step", "child", "cancelled sleep"])
+def test_a_needless_force_does_not_charge_again(shop: Shop, stops_in: str) -> None:  # contract: U5
+    call = carrier(shop, down := {"first card", "ship"})
+    ship = shop.job(max_attempts=1)(call)
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        pay_with_second_card(ctx, call)
+        if stops_in == "child":
+            ctx.child("ship", ship.prepare("ship"))
+            return
+        ctx.sleep("pause", "15m" if "sleep" in stops_in else 0)
+        ctx.step("ship", call, "ship")
+
+    if shop.run(id := order.enqueue().id) == "pending":
+        shop.t.jobs.cancel(id)
+    assert "failed_steps" not in shop.t.jobs.explain(id).facts
+    down.clear()
+    shop.t.jobs.replay(job="order", state=shop.t.jobs.get(id).state, force=True)
+    assert (shop.run(id, 2), shop.calls) == ("succeeded", ["charge", "ship"])
+
+
+@only_logic
+def test_a_step_that_fails_again_needs_force_again(shop: Shop, bank: Bank) -> None:  # contract: U5
+    call = carrier(shop, down := {"ship"})
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("refund", bank.refund.prepare())
+        try:
+            ctx.step("ship", call, "ship")
+        except StepFailed:
+            ctx.step("refund", call, "refund")
+            ctx.drop_compensation("refund")
+            raise
+
+    id = order.enqueue().id
+    assert shop.run(id, 2) == "dead"
+    shop.t.jobs.replay(id, force=True)
+    assert shop.run(id, 2) == "dead"
+    down.clear()
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), shop.calls) == ("dead", ["refund"])
+    assert shop.t.jobs.explain(id).facts["later_steps"] == ["refund"]
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["refund", "ship"])
+
+
+def test_a_parent_names_the_child_that_needs_force(shop: Shop) -> None:  # contract: U5, U10
+    call = carrier(shop, down := {"ship"})
+
+    @shop.job(max_attempts=1)
+    def shipment(ctx: Context) -> None:
+        try:
+            ctx.step("ship", call, "ship")
+        finally:
+            ctx.step("alert", call, "alert")
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        ctx.child("shipment", shipment.prepare())
+
+    id = order.enqueue().id
+    assert shop.run(id) == "dead"
+    down.clear()
+    [child] = shop.t.jobs.list(job="shipment").items
+    assert shop.t.jobs.explain(id).facts["child"] == child.id
+    shop.t.jobs.replay(child.id, force=True)
+    shop.t.jobs.replay(id)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["alert", "ship"])
+
+
+def test_a_forced_replay_keeps_the_order_of_compensations(shop: Shop) -> None:  # contract: U5, U20
+    call = carrier(shop, down := {"hotel"})
+    undo, trip = shop.job()(call), ["flight", "hotel", "car", "tour", "dinner"]
+
+    @shop.job(max_attempts=1)
+    def book(ctx: Context) -> None:
+        failure = None
+        for name in trip:
+            ctx.add_compensation(name, undo.prepare(name))
+            try:
+                ctx.step(name, call, name)
+            except StepFailed as error:
+                failure = error
+        raise failure or Dead("called off")
+
+    id = book.enqueue().id
+    assert shop.run(id) == "dead"
+    down.clear()
+    shop.calls.clear()
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls) == ("dead", ["hotel", *reversed(trip)])
+
+
 @only_logic
 def test_force_forgets_a_failure_that_new_code_has_handled(shop: Shop) -> None:  # contract: U5
     call, has_fallback = carrier(shop, down := {"ship", "mail"}), False
@@ -437,7 +567,7 @@ def test_a_replay_retries_an_uncaught_failure_that_a_timeout_has_hidden(
     shop.broken.add(0)
     id, replays = order.enqueue().id, list[object]()
     assert (shop.run(id), shop.calls) == ("dead", ["charge", "reserve"])
-    assert "failed_steps" not in shop.t.jobs.explain(id).facts
+    assert shop.t.jobs.explain(id).facts["failed_steps"] == ["charge"]
     if then != "still broken":
         shop.broken.clear()
     replays.append(shop.t.jobs.replay(id))

@@ -177,10 +177,10 @@ def test_an_operator_forces_a_replay(shop: Shop, ada: Visitor, cli: Any, by: str
     shop.run(id := order.enqueue().id)
     shop.broken.clear()
     if by == "command":
-        assert "step 'alert' came after" in " ".join(cli("jobs", "explain", str(id)).out.split())
+        assert "before step 'alert'" in " ".join(cli("jobs", "explain", str(id)).out.split())
         cli("jobs", "replay", "--force", str(id))
     else:
-        assert "step 'alert' came after" in ada.text(f"/jobs/{id}")
+        assert "before step 'alert'" in ada.text(f"/jobs/{id}")
         assert "replay_forced" in offered(ada, f"/jobs/{id}") - offered(ada, "/jobs?state=dead")
         page = ada.get(f"/change?action=replay_forced&id={id}&state=dead").text
         [previewed] = re.findall(r'name="previewed" value="([^"]*)"', page)

@@ -642,6 +642,16 @@ def test_a_wait_for_a_signal_ends_at_a_datetime(shop: Shop) -> None:  # contract
     assert shop.run(late) == "succeeded"
 
 
+@only_logic
+def test_a_wait_for_a_date_asks_for_a_datetime(shop: Shop) -> None:  # contract: U8
+    @shop.job()
+    def auction(ctx: Context) -> None:
+        ctx.wait_signal("bid", approval, timeout=shop.note("closes"))  # pyright: ignore[reportArgumentType]
+
+    shop.run(id := auction.enqueue().id)
+    assert "Pass a datetime" in str(shop.t.jobs.get(id).error_summary)
+
+
 def test_a_cancelled_job_that_is_restarted_does_not_finish_its_old_wait(shop: Shop) -> None:  # contract: U12
     @shop.job()
     def order(ctx: Context, what: str) -> None:

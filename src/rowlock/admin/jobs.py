@@ -237,8 +237,8 @@ class StoredJobs:
         Cancelled jobs are selected only by id, or with `state="cancelled"`. They keep a `run_at` in the future. A batch
         that has ended doesn't enqueue its callback again.
 
-        A job with steps retries the step whose failure has ended it. If other steps have followed that failure, this
-        needs `force=True`, because they may have undone or replaced the work. `explain` names them.
+        A job with steps retries the step whose failure has ended it. A failure that other steps have followed
+        needs `force=True`, because they may have replaced or undone the work. `explain` names the one that it retries.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.

@@ -35,7 +35,11 @@ Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs th
 Restart = Annotated[
     bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
 ]
-Force = Annotated[bool, typer.Option("--force", help="Override what protects a saga or a step, as described above.")]
+_FORCE = (
+    "For replay, also retry the failed step that `jobs explain` names. For cancel, interrupt a step. For cancel, purge "
+    "and --restart, drop a saga's compensations."
+)
+Force = Annotated[bool, typer.Option("--force", help=_FORCE)]
 _OWN_OPTIONS = {"runnable": {"replay"}, "restart": {"replay"}, "force": {"replay", "purge", "cancel"}}
 """The options that only some verbs have."""
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
@@ -109,7 +113,9 @@ replay = _command(
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
 
     A job with steps goes on after the saved ones, or with its compensations once they have begun. If other steps have
-    followed the failed one, only --force retries it. They may have undone its work, so read `jobs explain` first.
+    followed a failed one, only --force retries it. They may have replaced or undone its work, so read `jobs explain`
+    first. --force retries the failure that the handler has raised, or else the latest one. It leaves that one alone if
+    the job has finished a later step, and then stopped in another.
 
     --restart repeats every step. An unfinished saga also needs --force for that, which drops its compensations.
 

@@ -13,7 +13,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import outstanding
 from rowlock.features.steps.rows import CALLS, FATAL, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
-from rowlock.features.steps.sql import UNREAD, fatal_failures
+from rowlock.features.steps.sql import UNREAD, failures_to_force
 from rowlock.features.steps.waking import signals, waiting_parents
 from rowlock.model.durations import about, in_utc
 from rowlock.model.problems import Problem, ProblemKind
@@ -26,6 +26,7 @@ from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, no_record
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.sagas import holds_up_parent
+from rowlock.store.jobs.transitions import REPLAY
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str
 
@@ -96,6 +97,11 @@ _CHILDREN = text("""
 SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
   FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
+_DEAD_CHILDREN = text(f"""
+SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job c ON c.id = m.job_id
+ WHERE s.job_id = :id AND s.kind = 'children' AND s.status = 'again' AND c.state = 'dead'
+   AND EXISTS (SELECT 1 FROM rowlock_step f WHERE f.job_id = c.id AND f.status = 'failed')
+ ORDER BY c.id LIMIT {MAX_NAMES}""")
 _HALTED = text(f"""
 SELECT count(*) FROM rowlock_batch_job m JOIN rowlock_job c ON c.id = m.job_id
  WHERE m.batch = :batch AND {holds_up_parent("c")}""")
@@ -174,17 +180,26 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     if saga := outstanding.explain(conn, id, state):
         clauses.append(saga[0])
         facts |= saga[1]
-    if state is State.DEAD and (fatal := fatal_failures(conn, [id])):
-        later = select(_s.name).where(_s.job_id == id, _s.number > fatal[0].number, _s.status != "cancelled")
-        failed = [step.name for step in fatal]
-        followed = [name for name in conn.scalars(later.order_by(_s.number)) if name not in failed]
-        clauses.append(
-            f"a plain replay doesn't retry {_steps(failed)}, because {_steps(followed)} came after the failure, and "
-            "may have undone or replaced the work. If the work is still needed, replay with --force, which repeats no "
-            "saved step. The last resort is --restart (with --force for a saga), which repeats every step"
-        )
-        facts |= {"failed_steps": failed, "later_steps": followed}
-    return (", and ".join(clauses), facts) if clauses else None
+    parts = [", and ".join(clauses)] if clauses else []
+    if state in REPLAY.sources and (forcing := _explain_force(conn, id)):
+        parts.append(forcing[0])
+        facts |= forcing[1]
+    return ("; ".join(parts), facts) if parts else None
+
+
+def _explain_force(conn: Connection, id: int) -> tuple[str, dict[str, object]] | None:
+    """Return what a person has to decide before a replay, about a failed step of the job or of its children."""
+    steps, later = failures_to_force(conn, id)
+    if failed := [step.name for step in steps]:
+        return (
+            f"first decide about {_steps(failed)}, which failed before {_steps(later)}. If the work has been replaced "
+            "or undone, use a plain replay. If it is still needed, replay with --force, which retries it and repeats "
+            "no saved step. The last resort is --restart (with --force for a saga), which repeats every step"
+        ), {"failed_steps": failed, "later_steps": later}
+    for child in conn.scalars(_DEAD_CHILDREN, {"id": id}).all():
+        if failures_to_force(conn, child)[0]:
+            return f"first run `jobs explain {child}`, because that child may need its own --force", {"child": child}
+    return None
 
 
 def _steps(names: list[str]) -> str:

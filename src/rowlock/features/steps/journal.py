@@ -71,8 +71,8 @@ class Journal:
         """Those that it has come to in its own task or thread. Only their order is the same in each attempt."""
         self.led_by: dict[Key, BaseException] = {}
         """The ordinary errors that have led the handler to a step, as through `finally`."""
-        self.handled: set[str] = set()
-        """The steps whose `StepFailed` may have led the handler to another step."""
+        self.handled: dict[str, Key] = {}
+        """The steps whose `StepFailed` may have led the handler to other steps, with the first of those."""
         self.has_cancelled = False
         """Whether the handler has cancelled a step."""
         self._steps: dict[Key, Checkpoint] | None = None
@@ -154,7 +154,7 @@ class Journal:
             self.leaving = self.rewind or Snooze(timedelta(0))  # it may have ended only because it had to stop
             return
         # A success drops the compensations, so they count even if another task has added them.
-        added = [it for it in self.outstanding if it.number > 0 and not it.in_order]
+        added = [it for it in self.outstanding if it.number > 0 and not (it.in_order or it.is_optional)]
         self._require(self._reached + added, "returned" if is_success else "continued as new")
 
     def _require(self, steps: list[Checkpoint], what: str) -> None:
@@ -182,7 +182,7 @@ class Journal:
         return self._steps
 
     def _note_earlier(self, newest_first: list[Checkpoint]) -> None:
-        steps = [step for step in newest_first if step.kind is not StepKind.PATCH and step.number > 0]
+        steps = [it for it in newest_first if it.kind is not StepKind.PATCH and it.number > 0 and not it.is_optional]
         self._reached = [it for it in steps if it.kind in WAITS][:1] + [it for it in steps if it.in_order][:1]
         self._newest = next(iter(steps), None)
         self._begun = max([0, *(step.number for step in newest_first)])
@@ -260,15 +260,24 @@ class Journal:
         self.failures.append(Failure(error := _error_of(failed), failed, if_fatal, cause))
         return error
 
-    def reopen(self, names: list[str], handling: list[str], *, is_decision: bool) -> Operation[None]:
+    def keep_handled(self) -> Operation[None]:
+        """Save the failures that have led to saved steps. After a forced replay, no new step would save them."""
+        for failure in list(self.failures):
+            step = failure.if_caught
+            if (key := self.handled.get(step.name)) and (later := (self._steps or {}).get(key)):
+                yield from self.save(step._replace(number=max(1, min(step.number, later.number - 1))))
+                self.failures.remove(failure)
+
+    def reopen(self, names: list[str], *, is_decision: bool) -> Operation[None]:
         """Let a replay retry the steps whose failures end the job, although a sibling's step has saved them as caught.
 
-        `names` are those steps. If the handler has raised another error instead, `handling` has the steps whose
-        failures it was handling. They need a forced replay, like those that have led to other steps.
+        Those that have led to other steps are noted for a forced replay instead.
 
         A timeout or a crash can end the job without this call. Its replay then comes here, and retries them at once.
         """
-        steps = [step for step in self._failed(names) if not self._has_led_to_steps(step)]
+        saved = ((self._steps or {}).get(key_of(name, StepKind.STEP)) for name in names)
+        failed = [step for step in saved if step is not None and step.status is StepStatus.FAILED]
+        steps = [step for step in failed if not self._has_led_to_steps(step)]
         all_replayed = bool(names) and sum(step.is_replayed_failure for step in steps) == len(names)
         has_new_failure = any(each.error for each in self.failures)  # nobody has asked to retry that one
         at_once = all_replayed and not is_decision and not has_new_failure
@@ -276,14 +285,9 @@ class Journal:
             yield own(partial(sql.reopen, db=self.db, record=self.record, failed=step, at_once=at_once))
         if at_once:
             self.leaving = Snooze(timedelta(0))
-        for step in self._failed(names or handling):
+        for step in failed:
             if step not in steps:
                 yield own(partial(sql.note_fatal, db=self.db, record=self.record, name=step.name))
-
-    def _failed(self, names: list[str]) -> list[Checkpoint]:
-        """Return those of the steps that are saved as failed."""
-        saved = ((self._steps or {}).get(key_of(name, StepKind.STEP)) for name in names)
-        return [step for step in saved if step is not None and step.status is StepStatus.FAILED]
 
     def _has_led_to_steps(self, failed: Checkpoint) -> bool:
         """Return whether other steps have reacted to a failure. They may have undone or replaced the work."""

@@ -20,9 +20,10 @@ CHILDREN_ENDED = ""
 PUBLISHED, START, FATAL = "published", "start", "fatal"
 """The kinds of row that are no checkpoints: a published value, and two notes about the step with the same name.
 
-`START` says that its function has begun. `FATAL` says that its failure has ended the job after other steps, so that
-only a forced replay retries it.
+`START` says that its function has begun. `FATAL` says that the handler has raised its `StepFailed` after other steps.
 """
+OPTIONAL = -1
+"""What the column `in_order` has for a step that came after a failure which is retried."""
 
 
 class StepKind(StrEnum):
@@ -152,6 +153,8 @@ class Checkpoint(NamedTuple):
     batch: int | None = None
     in_order: bool = False
     """Whether the handler's own task or thread took the step. Every later attempt must then come to it."""
+    is_optional: bool = False
+    """Whether it came after a failure that is retried. The handler may then not come to it again."""
 
     @property
     def key(self) -> Key:
@@ -188,7 +191,8 @@ def _decode(row: Any) -> Checkpoint:
     elif status is StepStatus.WAITING and row.until is None:
         raise ValueError("a wait needs an end")
     wait = row.signal_name, row.until, row.batch
-    return Checkpoint(row.name, kind, status, row.value, row.number, row.started_at, *wait, bool(row.in_order))
+    place = row.in_order > 0, row.in_order == OPTIONAL
+    return Checkpoint(row.name, kind, status, row.value, row.number, row.started_at, *wait, *place)
 
 
 _c = schema.step.c

@@ -352,12 +352,13 @@ class StepRunner:
     def _note_error(self, key: Key) -> None:
         if (handled := sys.exception()) is not None and self._is_ordinary(handled):
             self._journal.led_by[key] = handled
-        self._journal.handled.update(_failed_steps(handled))
+        for name in _failed_steps(handled):
+            self._journal.handled.setdefault(name, key)
         with self._lock:
             if key not in self._callers:
                 caller = self._callers[key] = _current_task()
                 for name in [name for name, tasks in self._siblings.items() if caller not in tasks]:
-                    self._journal.handled.add(name)
+                    self._journal.handled.setdefault(name, key)
                     del self._siblings[name]
 
     def _is_ordinary(self, error: BaseException) -> bool:
@@ -554,11 +555,12 @@ class StepRunner:
             elif journal.leaving is None and (error is None or isinstance(error, Dead)):
                 self._awaits.check()
                 journal.leaving = journal.rewind if error is None else None
+        yield from journal.keep_handled()
         for step in self._last_rows(value, error):
             yield from journal.save(step)
         if journal.leaving is None and isinstance(error, Exception) and self._is_final(error):
             is_decision = isinstance(error, Dead) or (isinstance(error, StepFailed) and error.is_decision)
-            yield from journal.reopen(_failed_steps(raised), _being_handled(error), is_decision=is_decision)
+            yield from journal.reopen(_failed_steps(raised), is_decision=is_decision)
 
     def _last_rows(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
         """Return the rows for the failures after which the handler has taken no other step."""
@@ -669,12 +671,6 @@ def _failed_steps(error: BaseException | None) -> list[str]:
         return [name for each in members for name in _failed_steps(each)]
     failure = None if error is None else _first_in(error, StepFailed) or _first_in(error.__cause__, StepFailed)
     return [] if failure is None else [failure.step]
-
-
-def _being_handled(error: BaseException) -> list[str]:
-    """Return the steps whose `StepFailed` the handler was handling when it raised this error."""
-    context = error.__context__
-    return [] if context is None else _failed_steps(context) or _being_handled(context)
 
 
 def _raise_interruption(error: BaseException | None) -> None:

@@ -9,6 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from sqlalchemy import func, select, text
@@ -20,8 +21,10 @@ from rowlock.features.steps.rows import (
     CHILDREN_ENDED,
     FATAL,
     IS_CHECKPOINT,
+    OPTIONAL,
     PUBLISHED,
     ROW_FORMAT,
+    START,
     WAITS,
     Checkpoint,
     Key,
@@ -97,7 +100,7 @@ def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) ->
         "status": step.status.value,
         "value": step.value,
         "number": step.number,
-        "in_order": int(step.in_order),
+        "in_order": OPTIONAL if step.is_optional else int(step.in_order),
         "signal_name": step.signal_name,
         "batch": step.batch,
         "until": step.until and to_db(step.until),
@@ -150,10 +153,7 @@ def _reopen(conn: Connection, id: int, failed: Any, *, at_once: bool) -> None:
     later = own & (_s.number > failed.number)
     conn.execute(schema.step.delete().where(step) if at_once else change.where(step).values(status="again"))
     conn.execute(schema.step.delete().where(later, _s.status == "cancelled"))  # by its `TaskGroup`
-    # The later steps keep their results. But the handler may not come to them again, so none must count as its place.
-    is_place = _s.kind.in_(sorted(WAITS)) | ((_s.kind == StepKind.COMPENSATION.value) & (_s.in_order == 1))
-    conn.execute(change.where(later, is_place).values(number=0, in_order=0))
-    conn.execute(change.where(later).values(in_order=0))
+    conn.execute(change.where(later, _s.kind.in_(sorted(WAITS)) | (_s.in_order == 1)).values(in_order=OPTIONAL))
 
 
 def note_fatal(conn: Connection, db: SqlContext, record: Claimed, name: str) -> None:
@@ -269,34 +269,46 @@ def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     _end_waits(conn, db, ids, StepKind.SLEEP)
 
 
-def fatal_failures(conn: Connection, ids: Sequence[int]) -> Sequence[Any]:
-    """Return the failed steps of these jobs that only a forced replay retries, oldest first."""
-    note, job = schema.step.alias("noted").c, schema.job.c
-    found = select(_s.job_id, _s.name, _s.kind, _s.number).where(
-        note.job_id.in_(ids),
-        note.kind == FATAL,
-        _s.job_id == note.job_id,
-        _s.name == note.name,
-        _s.status == StepStatus.FAILED.value,
-        job.id == note.job_id,
-        func.coalesce(job.compensation, "").not_in([each.value for each in transitions.GIVEN_UP]),
+def failures_to_force(conn: Connection, id: int) -> tuple[list[Any], list[str]]:
+    """Return the failed steps that only a forced replay is sure to retry, and the names of the steps after them.
+
+    They are those that the handler has raised, or else the latest one with those that failed right before it.
+    """
+    job, given_up = schema.job.c, [each.value for each in transitions.GIVEN_UP]
+    found = select(_s.name, _s.kind, _s.status, _s.number).order_by(_s.number, _s.name)
+    rows = fetch(
+        conn, found.where(job.id == id, job.id == _s.job_id, func.coalesce(job.compensation, "").not_in(given_up))
     )
-    return fetch(conn, found.order_by(_s.number))
+    steps = [row for row in rows if row.kind not in {PUBLISHED, START, FATAL} and row.status != StepStatus.CANCELLED]
+    if not (failures := [step for step in steps if step.status == StepStatus.FAILED]):
+        return [], []
+    raised, saved = {row.name for row in rows if row.kind == FATAL}, {row.name for row in rows if row.kind in CALLS}
+    begun = [row.name for row in rows if row.kind == START and row.name not in saved]
+    if not (failed := [step for step in failures if step.name in raised]):
+        end = steps.index(failures[-1]) + 1
+        after = {step.status for step in steps[end:]}
+        if StepStatus.DONE in after and (begun or after & {StepStatus.AGAIN, StepStatus.WAITING}):
+            return [], []  # as after a fallback, the job has got past the failure, and has stopped in another step
+        failed = [*takewhile(lambda step: step.status == StepStatus.FAILED, reversed(steps[:end]))][::-1]
+    later = [step.name for step in steps if step.number > failed[0].number and step not in failed]
+    return failed, list(dict.fromkeys(later or begun))
 
 
 def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int], *, force: bool) -> None:
     """Let these replayed jobs call the functions again whose failures have ended their attempts.
 
     Failures that were saved as caught only get a mark. The next attempt shows whether the handler really catches them.
-    With `force`, those that have ended the job count as uncaught.
+    With `force`, those of `failures_to_force` count as uncaught.
     """
     call = _s.kind.in_(sorted(kind.value for kind in CALLS))
     uncaught, caught = _s.status == StepStatus.AGAIN.value, _s.status == StepStatus.FAILED.value
     if not (found := sorted(set(conn.scalars(select(_s.job_id).where(_s.job_id.in_(ids), call & uncaught | caught))))):
         return
     these = _s.job_id.in_(found)
-    for failed in fatal_failures(conn, found) if force else ():
-        _reopen(conn, failed.job_id, failed, at_once=False)
+    for id in found if force else ():
+        for failed in failures_to_force(conn, id)[0]:
+            _reopen(conn, id, failed, at_once=False)
+            conn.execute(schema.step.delete().where(_s.job_id == id, _s.kind == START))  # such as a failed alert's
     conn.execute(schema.step.delete().where(these, call & uncaught | (_s.kind == FATAL)))
     conn.execute(schema.step.update().where(these, call, caught).values(until=database_now(conn, db)))
 

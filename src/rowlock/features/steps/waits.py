@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from functools import partial
 from itertools import islice
 from typing import Any, NoReturn
@@ -69,6 +69,8 @@ class Waiting:
         try:
             if isinstance(value, datetime):
                 return instant(value, what=what)
+            if isinstance(value, date):
+                raise ArgumentError(f"{what} is a date. Pass a datetime with a time zone, or a duration.")
             return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=StepError)
         except RowlockError as error:
             raise StepError(f"step {self._name!r}: {error}") from None
