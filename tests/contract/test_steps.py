@@ -646,7 +646,7 @@ def test_a_wait_for_a_signal_ends_at_a_datetime(shop: Shop) -> None:  # contract
 def test_a_wait_for_a_date_asks_for_a_datetime(shop: Shop) -> None:  # contract: U8
     @shop.job()
     def auction(ctx: Context) -> None:
-        ctx.wait_signal("bid", approval, timeout=shop.note("closes"))  # pyright: ignore[reportArgumentType]
+        ctx.wait_signal("bid", approval, timeout=shop.note("closes"))
 
     shop.run(id := auction.enqueue().id)
     assert "Pass a datetime" in str(shop.t.jobs.get(id).error_summary)
