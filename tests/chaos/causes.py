@@ -13,9 +13,12 @@ RECOVERY = 15.0
 """For how many seconds after its end a fault can have effects, such as a backoff or a statement that arrives late."""
 JITTER = 0.1
 """A beat that is late by less than this is no stall, and neither is a shorter wait for a CPU between two beats."""
-STALL = 0.5
-"""The seconds of stalls that count as a cause. It takes 2 s without a renewal to lose a lease."""
-HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay", "session-abandoned"}
+STALL = 2.0
+"""The seconds of stalls that can cost a lease. One of 3 s is renewed after a third of its length."""
+SHORT_STALL = 0.5
+"""The seconds of stalls that count for a rule which leaves a worker less time than a lease does."""
+ABANDONED = "session-abandoned"
+HOLD_LOCKS = {"worker-sigstop", "network-partition", "network-delay", ABANDONED}
 """The faults of one client that also concern the others, because its open transactions keep their locks."""
 ABANDONED_FOR = 30.0
 """How long an abandoned session may keep its locks: the timeout of transactional handlers, and the server's margin."""
@@ -24,7 +27,7 @@ ALL_CLIENTS = "all clients"
 LOST_CLAIM = "claim-reply-lost"
 BRIEF = {LOST_CLAIM, "reply-lost", "commit-reply-lost", "connection-reset", "statement-cut"}
 """The faults that only break connections. The worker can connect again at once."""
-MAX_STALLED = 0.5
+MAX_STALLED = 1 / 3
 """The share of the time without faults that stalls may excuse in a run that proves something about timing."""
 MIN_JUDGED = 15
 """The seconds without any excuse that such a run needs, of all workers together."""
@@ -47,13 +50,11 @@ class Excused(NamedTuple):
 
     def lines(self) -> list[str]:
         shares = (
+            "Timing isn't judged during faults, except for rescues. "
             f"Faults excused {self.by_faults / max(1, sum(self)):.0%} of the workers' time, "
             f"and stalls {self.stalled_share:.0%} of the rest. That left {self.judged:,} s to judge."
         )
-        verdict = (
-            "INCONCLUSIVE: the run had to excuse too much, so it proves nothing about timing. "
-            "Use a less busy machine, a lower --rate, or a longer --quiet."
-        )
+        verdict = "INCONCLUSIVE: the run had to excuse too much, so it proves nothing about timing."
         return [shares, verdict] if self.is_inconclusive else [shares]
 
 
@@ -63,7 +64,7 @@ class Causes:
     def __init__(self, events: dict[str, list[Row]], beat: float) -> None:
         self._faults = [each for each in (*events["fault"], *events["missed"]) if each.kind != "clock-skew"]
         self._faults = [
-            Row(**vars(each) | {"at": each.at + ABANDONED_FOR}) if each.kind == "session-abandoned" else each
+            Row(**vars(each) | {"at": each.at + ABANDONED_FOR}) if each.kind == ABANDONED else each
             for each in self._faults
         ]
         self._injected = [each for each in self._faults if each.event == "fault"]
@@ -75,9 +76,9 @@ class Causes:
         self._cpu_waits = {(each.worker, each.at): each.cpu_wait for each in events["beat"]}
         self._sigterms = {each.worker: each.at for each in events["sigterm"]}
 
-    def of(self, worker: int, start: float, end: float) -> str | None:
+    def of(self, worker: int, start: float, end: float, stall: float = STALL) -> str | None:
         """Return what has disturbed the worker with this process id between these times, if anything has."""
-        return self.fault_of(worker, start, end) or ("stall" if self._stalled(worker, start, end) >= STALL else None)
+        return self.fault_of(worker, start, end) or ("stall" if self._stalled(worker, start, end) >= stall else None)
 
     def fault_of(self, worker: int, start: float, end: float) -> str | None:
         """Like `of`, for what a slow machine can't explain."""
@@ -93,6 +94,11 @@ class Causes:
     def was_shut_down(self, worker: int, at: float) -> bool:
         return self._sigterms.get(worker, math.inf) <= at
 
+    def was_abandoned(self, worker: int, start: float, end: float) -> bool:
+        """Return whether a session of this worker was abandoned between these times. It may lock the worker's jobs."""
+        own = (each for each in self._injected if each.kind == ABANDONED and each.detail == self._hosts.get(worker))
+        return any(fault.start <= end and start <= fault.at - ABANDONED_FOR for fault in own)
+
     def working_time(self, start: float, end: float, *workers: int) -> float:
         """Return for how many seconds none of these workers, or of all that were alive, stalled. After a fault it is 0.
 
@@ -105,10 +111,10 @@ class Causes:
         stalled = max((self._stalled(worker, start, end) for worker in workers or alive), default=math.inf)
         return 0 if is_disturbed else max(0, end - start - stalled)
 
-    def of_anybody(self, start: float, end: float) -> bool:
+    def of_anybody(self, start: float, end: float, stall: float = STALL) -> bool:
         """Return whether anything has disturbed any worker between these times."""
         return self.any_fault(start, end) or any(
-            self.of(worker, start, end)
+            self.of(worker, start, end, stall)
             for worker, beats in self._beats.items()
             if start <= beats[-1] + RECOVERY and beats[0] <= end
         )

@@ -15,6 +15,8 @@ import sqlalchemy as sa
 from support.urls import sync_url
 
 LEASE = 3.0
+LONG_LEASE = 2 * LEASE
+"""The lease of a few jobs, so that claims and renewals have leases of two lengths."""
 WAIT = 1.0
 """The seconds that a handler asks for with `Retry` or `Snooze`."""
 HOUR = 3_600

@@ -30,6 +30,8 @@ class Injector:
     ) -> None:
         self.name, self.faults, self._pause, self._guard = name, faults, pause, guard
         self.count = 0
+        self.ended: dict[str, float] = {}
+        """When the last fault of each kind ended, also if it didn't trigger."""
 
     def kinds(self, only: Collection[str]) -> list[str]:
         return [kind for kind in self.faults if not only or kind in only]
@@ -58,3 +60,4 @@ class Injector:
                 # A fault that didn't trigger can still have disturbed something, so the checker gets it, too.
                 event = "missed" if detail is None else "fault"
                 log.write(event, kind=kind, component=self.name, start=start, detail=detail)
+                self.ended[kind] = time.monotonic()

@@ -18,7 +18,7 @@ from random import Random
 import uvloop
 from sqlalchemy.engine import URL
 
-from chaos.causes import ALL_CLIENTS, LOST_CLAIM
+from chaos.causes import ABANDONED, ALL_CLIENTS, LOST_CLAIM
 from chaos.config import PADDING
 from chaos.faults import Fault
 from support.proxy import Proxy
@@ -27,7 +27,6 @@ from support.waiting import TookTooLong
 
 SLOW_SPELL = "slow-spell"
 SCARCITY = "connections-taken"
-ABANDONED = "session-abandoned"
 
 
 class Network:

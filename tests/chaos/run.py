@@ -19,12 +19,12 @@ import sqlalchemy as sa
 
 from chaos import aims, probe, sagas, scenarios, snapshot, spot_checks, tables, traffic, workload
 from chaos import config as numbers
-from chaos.causes import ABANDONED_FOR, LOST_CLAIM
+from chaos.causes import ABANDONED, ABANDONED_FOR, LOST_CLAIM
 from chaos.config import Config
 from chaos.effects import EffectsLog
 from chaos.faults import Injector
 from chaos.fleet import Fleet, Host
-from chaos.network import ABANDONED, SLOW_SPELL, Network
+from chaos.network import SLOW_SPELL, Network
 from chaos.producer import Client, Producer, is_second_insert
 from chaos.targets import Target, create_engine
 from rowlock import Backoff
@@ -46,8 +46,10 @@ DEFAULT_FAULTS = 40
 STRETCH = 3
 """On a slow machine, a phase may last this many times longer, to get its `ROUNDS` and `DEFAULT_FAULTS`."""
 WARM_UP_RATE = 40
-QUIET_RATE = 80
+QUIET_RATE = 40
 """The maximum plain jobs a second before the first fault."""
+QUIET_SHARE = 0.5
+"""The share of `FEATURE_RATE` and `LIMITED_RATE` before the first fault."""
 STALL_TIMEOUT = 180
 """Seconds without any progress after which a run gives up, and fails."""
 
@@ -189,7 +191,6 @@ class Run:
         self._wait("injecting faults", lambda: not self._is_complete(), progress=lambda: self._ended)
         self._stop_faults.set()
         self._wait("repairing", lambda: sum(thread.is_alive() for thread in self._threads))
-        repaired = time.monotonic()
         if self._has(SLOW_SPELL):
             self._slow_spell()
 
@@ -201,7 +202,7 @@ class Run:
         self._spot_checks.drained.set()
         self._wait("ending spot checks", lambda: sum(thread.is_alive() for thread in checks))
         if self._has(LOST_CLAIM):
-            self._lose_claims(repaired)
+            self._lose_claims()
         self._finished.set()
         for host in hosts:
             host.terminate()
@@ -254,9 +255,9 @@ class Run:
         only = self._options.only
         return self._target.proxied and not self._options.sagas and (not only or kind in only)
 
-    def _lose_claims(self, repaired: float) -> None:
+    def _lose_claims(self) -> None:
         """Lose a claim's reply on each worker. They are idle now, so no fault or stall excuses a spent attempt."""
-        undisturbed = repaired + (ABANDONED_FOR if self._has(ABANDONED) else 0)
+        undisturbed = max(each.ended.get(ABANDONED, -math.inf) for each in self._injectors) + ABANDONED_FOR
         time.sleep(max(0, undisturbed - time.monotonic()) + numbers.LEASE)
         producer = self._producer(LOST_CLAIM, self._operator)
         for host in self._fleet.hosts:
@@ -292,18 +293,20 @@ class Run:
         def limited_has_room() -> bool:
             return self._limited_backlog < MAX_LIMITED_BACKLOG
 
-        def plain_rate() -> float:
+        def rate(full: float, quiet: float) -> Callable[[], float]:
             """Start gently. On a saturated machine, stalls would explain whatever happens without faults."""
-            is_quiet = not self._wanted_rounds
-            return min(self._options.rate, QUIET_RATE) if is_quiet else self._options.rate
+            return lambda: full if self._wanted_rounds else min(full, quiet)
 
+        plain_rate = rate(self._options.rate, QUIET_RATE)
+        feature_rate = rate(FEATURE_RATE / PRODUCERS, QUIET_SHARE * FEATURE_RATE / PRODUCERS)
+        limited_rate = rate(LIMITED_RATE, QUIET_SHARE * LIMITED_RATE)
         plain = self._producer("plain", self._client)
         start(plain.name, plain.run, [traffic.plain], plain_rate, plain_has_room)
         for number in range(1, PRODUCERS + 1):
             self._of_features.append(each := self._producer(f"p{number}", self._client))
-            start(each.name, each.run, traffic.FEATURES, lambda: FEATURE_RATE / PRODUCERS, self._features_have_room)
+            start(each.name, each.run, traffic.FEATURES, feature_rate, self._features_have_room)
         limited = self._producer("limited", self._operator)
-        start(limited.name, limited.run, traffic.LIMITED, lambda: LIMITED_RATE, limited_has_room)
+        start(limited.name, limited.run, traffic.LIMITED, limited_rate, limited_has_room)
         self._start_scenarios(self._client, scenarios.OF_PRODUCERS)
         self._start_scenarios(self._operator, scenarios.OF_THE_OPERATOR)
 

@@ -60,7 +60,7 @@ def active_jobs(connection: sa.Connection, queues: str) -> int:
 
 
 def renewed_leases(connection: sa.Connection) -> set[tuple[int, float, float]]:
-    """Return the id, the time of the claim and the end of the lease of each running job whose lease was renewed."""
+    """Return the id, the time of the claim and the end of the lease of each job that is held for more than `LEASE`."""
     rows = connection.execute(
         sa.text("SELECT id, claimed_at, lease_expires_at FROM rowlock_job WHERE state = 'running'")
     )

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from chaos import workload
-from chaos.config import LEASE, LIMITS, PLAIN_JOBS, PROMPT
+from chaos.config import LEASE, LIMITS, LONG_LEASE, PLAIN_JOBS, PROMPT
 from chaos.producer import Item, Producer, Request
 
 Requests = Iterator[Request]
@@ -47,7 +47,10 @@ def results(p: Producer) -> Requests:
 
 
 def long_jobs(p: Producer) -> Requests:
-    yield "jobs", [p.item(name, seconds=1.6 * LEASE) for name in ("result.thread", "single_attempt", "never_twice")]
+    """Yield jobs that outlast their leases. The order is random, so that either length can come first in a renewal."""
+    items = [p.item(name, seconds=1.6 * LEASE) for name in ("result.thread", "single_attempt", "never_twice")]
+    items.append(p.item("result.long_lease", seconds=1.2 * LONG_LEASE))
+    yield "jobs", p.random.sample(items, len(items))
 
 
 def transactions(p: Producer) -> Requests:

@@ -11,6 +11,7 @@ from chaos.config import (
     CLOSED,
     LEASE,
     LIMITS,
+    LONG_LEASE,
     PLAIN_JOBS,
     PROMPT,
     QUEUE_TABLES,
@@ -40,6 +41,7 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
     declare("result.async", awork, keep_result=WEEK)
     declare("result.process", work, keep_result=WEEK, executor="process", queue="processes")
     declare("result.large", handlers.large, keep_result=WEEK, queue="large")
+    declare("result.long_lease", awork, keep_result=WEEK, lease=LONG_LEASE)
     declare("brief_result", awork, keep_result=2)
     declare("single_attempt", awork, max_attempts=1)
     declare("never_twice", awork, max_attempts=1, count_interruptions=True)

@@ -25,6 +25,22 @@ BUGS: list[Mutant] = [
         ),
     ),
     bug(
+        "rescue: comes 20 s late",
+        Change(
+            f"{STORE}/jobs/rescue.py",
+            'expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"',
+            "expired = f\"{db.dialect.plus_ms('lease_expires_at', '20000')} <= {db.dialect.scan_now(db)}\"",
+        ),
+    ),
+    bug(
+        "renew: a batch gets its first job's lease",
+        Change(
+            "src/rowlock/worker/lease_renewer.py",
+            "attempt.record.lease_ms) for attempt in batch]",
+            "batch[0].record.lease_ms) for attempt in batch]",
+        ),
+    ),
+    bug(
         "worker: holds the GIL for longer than a lease",
         Change(
             "src/rowlock/worker/claim/slots.py",

@@ -340,6 +340,20 @@ class Evidence:
         self.add("x", "plain.1", start + 3, start + 4, attempt=2)
         self.lose("x", start, start + 2)
 
+    def rescue(self, delay: float, *, count: int = 7, jobs: int = 1, is_down: bool = False) -> None:
+        """Kill worker 9 `count` times with this many jobs, and rescue them `delay` seconds after their leases."""
+        for at in range(60, 60 + count):
+            self.fault("worker-sigkill", "worker-2", at)
+            for item in (f"rescued {at} {delay} {number}" for number in range(jobs)):
+                self.add(item, "plain.1", 95, 96, attempt=2)
+                self.lose(item, at, at + 2 + delay, worker=9)
+        for at in range(60, 60 if is_down else 95):
+            self.add(f"meanwhile {at} {delay}", "plain.1", at, at + 0.1)
+
+    def abandon_session(self, host: str) -> None:
+        self.log("beat", 59, worker=9, host="worker-2", cpu_wait=0)
+        self.fault("session-abandoned", "network", 66, host)
+
     def lose_claim(self) -> None:
         """Add a job whose first attempt never started, after a lost reply."""
         self.lose_new(131)
@@ -417,6 +431,11 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "shutdowns: no time to finish": lambda e: e.event("sigterm", None).update(at=101.9),
     "shutdowns: a second start": lambda e: e.rows["handed back"].update(job="never_twice"),
     "leases: too long": lambda e: e.log("renewals", 11, leases=[[e.rows["plain"]["id"], 10, 15]]),
+    "leases: shortened by a renewal": lambda e: e.log("renewals", 11, leases=[[e.rows["plain"]["id"], 10, 11.5]]),
+    "rescues: 20 s late": lambda e: e.rescue(20),
+    "rescues: 6 s late": lambda e: e.rescue(6),
+    "rescues: late, unless the worker is certainly dead": lambda e: (e.rescue(20), e.rescue(-1, count=9)),
+    "rescues: late, and another worker's session is open": lambda e: (e.rescue(20), e.abandon_session("worker-1")),
     "spot_checks: a wrong answer": lambda e: e.event("spot_check", None)["findings"][0].update(holds=False),
     "spot_checks: no answer": lambda e: e.event("spot_check", None).update(never="job 1 ends"),
     "long_waits: a job is claimed": lambda e: e.rows["spot"].update(claimed_at=199),
@@ -549,6 +568,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "liveness: a worker exited": lambda e: e.log("failure", 20, detail="worker-1 exited"),
 }
 BY_STORED_TIMES = {"delays", "priorities", "retries", "expiry", "wake_ups", "limits", "schedules", "long_waits"}
+BY_STORED_TIMES |= {"rescues"}
 
 
 def test_a_correct_history_passes_every_rule() -> None:
@@ -606,10 +626,40 @@ def test_a_spot_check_is_judged_until_the_database_fails(crash: float, is_judged
 
 @pytest.mark.parametrize("start", [30, 180])
 @pytest.mark.parametrize("stall", [Evidence.stall, Evidence.starve])
-def test_a_measured_stall_explains_a_lost_lease(start: int, stall: Callable[..., None]) -> None:
+@pytest.mark.parametrize(("seconds", "is_excused"), [(2, False), (2.75, True)])  # each measures a little less
+def test_only_a_stall_of_two_seconds_explains_a_lost_lease(
+    start: int, stall: Callable[..., None], seconds: float, is_excused: bool
+) -> None:
     evidence = Evidence()
     evidence.lose_new(start)
-    stall(evidence, start, start + 1)
+    stall(evidence, start - 1, start - 1 + seconds)
+    assert any(each.violations for each in checker.check(evidence.history())) != is_excused
+
+
+def test_the_lease_of_a_dead_worker_may_be_shortened() -> None:
+    evidence = Evidence()
+    evidence.log("renewals", 101, leases=[[evidence.rows["result"]["id"], 99, 100.5]])
+    assert not [each for each in checker.check(evidence.history()) if each.violations]
+
+
+def test_a_short_stall_explains_a_claim_that_missed_a_pause() -> None:
+    evidence = Evidence()
+    PLANTED["pause: a job is claimed"](evidence)
+    evidence.stall(5, 6)
+    assert "pause" not in {each.rule.name for each in checker.check(evidence.history()) if each.violations}
+
+
+@pytest.mark.parametrize(
+    "disturb",
+    [
+        pytest.param(lambda e: e.rescue(3), id="in time"),
+        pytest.param(lambda e: e.rescue(20, is_down=True), id="a fail-over"),
+        pytest.param(lambda e: e.rescue(20, count=1, jobs=9), id="one session locks many jobs"),
+        pytest.param(lambda e: (e.rescue(20), e.abandon_session("worker-2")), id="the owner's session is open"),
+    ],
+)
+def test_a_rescue_may_wait_for_the_database_or_for_a_lock(disturb: Callable[[Evidence], object]) -> None:
+    disturb(evidence := Evidence())
     assert not [each for each in checker.check(evidence.history()) if each.violations]
 
 
@@ -618,7 +668,8 @@ def test_a_measured_stall_explains_a_lost_lease(start: int, stall: Callable[...,
     [
         (lambda e: e.fault("server-full", "network", 131, "all clients"), True),
         (lambda e: e.fault("worker-sigstop", "worker-1", 131), True),
-        (lambda e: e.stall(131, 133), True),
+        (lambda e: e.stall(131, 133.5), True),
+        (lambda e: e.stall(131, 132), False),
         (lambda e: e.fault("connection-reset", "network", 131, "worker-1"), False),
         (lambda e: e.fault("worker-sigkill", "worker-2", 131), False),
         (lambda e: e.fault("database-crash", "database", 125), False),
@@ -639,9 +690,10 @@ def test_a_lost_claim_may_cost_an_attempt_only_if_the_worker_was_kept_away(
         (lambda e: e.starve(0, 210, share=0.2), 0, False),
         (lambda e: e.stall(135, 160), 0, False),  # faults excuse this time anyway
         (lambda e: e.stall(20, 50), 0.2, False),
-        (lambda e: e.stall(10, 120), 0.7, True),
-        (lambda e: e.starve(10, 120), 0.7, True),
-        (lambda e: [e.stall(at, at + 1) for at in range(1, 208, 4)], 1, True),  # each excuses more than its length
+        (lambda e: e.stall(10, 70), 0.4, True),
+        (lambda e: e.starve(10, 120), 0.67, True),
+        (lambda e: [e.stall(at, at + 1) for at in range(1, 208, 4)], 0, False),
+        (lambda e: [e.stall(at, at + 2.5) for at in range(1, 208, 4)], 1, True),  # each excuses more than its length
         (lambda e: [e.fault("server-slow", "network", at, "all clients") for at in range(5, 210, 10)], 0, True),
     ],
 )
@@ -654,6 +706,7 @@ def test_a_run_that_excuses_too_much_is_inconclusive(
     assert history.excused.stalled_share == pytest.approx(share, abs=0.02)
     for text in checker.summary(history, verdicts), report.write(history, verdicts, tmp_path).read_text("utf-8"):
         assert f"stalls {history.excused.stalled_share:.0%}" in text
+        assert "judged during faults" in text
         assert ("INCONCLUSIVE" in text) == is_inconclusive
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from itertools import pairwise
 
+from chaos.causes import SHORT_STALL
 from chaos.history import History, Request, Row, group
 from chaos.rules.base import Cases, Interval, at_most, case, concurrency, label, rule
 
@@ -73,7 +74,7 @@ def debounce(h: History) -> Cases:
             counts = calls[1:] and each is ran[0] and request.end - request.at < first.debounce / 2
             message = f"the key {key} was due with {each.item} {early:.3f} s early"
             yield case(early <= h.clock_error, message, span if counts else None)
-        if ran and not h.causes.of_anybody(*span):
+        if ran and not h.causes.of_anybody(*span, SHORT_STALL):
             late = h.local(ran[0].run_at) - first.request.end - first.debounce_max
             yield case(late < 1.5, f"the key {key} was due {late:.3f} s after its debounce_max")
             # A worker may apply a call only after the job has started. It then becomes the successor.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from chaos.causes import SHORT_STALL
 from chaos.history import Claim, History, pid_of
 from chaos.rules.base import Cases, case, label, rule
 
@@ -57,7 +58,9 @@ def pause(h: History) -> Cases:
         for item in (h.items[id] for id in gate.items):
             early = claims_before(gate.end, item.id)
             # A claim that was frozen halfway may not know of the pause. It has then tested nothing.
-            wrong = any(not h.causes.of(pid_of(each.worker), gate.start, item.request.end) for each in early)
+            wrong = any(
+                not h.causes.of(pid_of(each.worker), gate.start, item.request.end, SHORT_STALL) for each in early
+            )
             span = (gate.start, gate.end) if wrong or (not early and claims_before(gate.end, gate.free)) else None
             yield case(not wrong, f"{item.id} ({item.name}) was claimed while {gate.name}", span)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
+from statistics import median
 from typing import NamedTuple
 
 from chaos.causes import LOST_CLAIM
@@ -12,6 +14,10 @@ from chaos.history import Execution, History, Row, group, pid_of
 from chaos.rules.base import Cases, Span, case, label, rule
 
 FINAL = {"succeeded", "dead", "cancelled"}
+RESCUED_WITHIN = 4
+"""The limit for the median delay of a rescue, in seconds. Each worker looks for expired leases every 0.75 s."""
+MIN_RESCUES = 5
+"""With fewer rescues, one or two locked rows could decide the median."""
 
 
 @rule("jobs and rows that went on after a lost lease", minimum=3)
@@ -67,9 +73,12 @@ def _expired_in_pause(execution: Execution, pauses: Iterable[Row], lease: float)
 def leases(h: History) -> Cases:
     """No job was taken from a live worker before its renewed lease had ended"""
     for seen in h.events["renewals"]:
-        for job, until in ((h.jobs[id], until) for id, _, until in seen.leases if id in h.jobs):
+        for job, claimed, until in ((h.jobs[id], *times) for id, *times in seen.leases if id in h.jobs):
             left, lease = h.local(until) - seen.at, h.declared(job.job)["lease"]
             yield case(left <= lease + h.clock_error, f"{label(job)} had a lease of {left:.3f} s instead of {lease}")
+            if left > h.clock_error:  # a dead worker's lease may be ended early
+                message = f"{label(job)} had a lease until {until - claimed:.3f} s after its claim, instead of {lease}"
+                yield case(until - claimed > lease - 0.1, message)
     for job in h.jobs.values():
         for lost in (each for each in h.failed_attempts[job.id] if each.outcome == "lost"):
             span = h.local(lost.started_at), h.local(lost.ended_at)
@@ -81,6 +90,28 @@ def leases(h: History) -> Cases:
                 yield case(
                     left < 0.1, f"{label(job)} was taken from {lost.worker} with {left:.3f} s of its lease left", span
                 )
+
+
+@rule("rescues that took a worker's expired leases", minimum=MIN_RESCUES)
+def rescues(h: History) -> Cases:
+    """Most jobs were rescued soon after their lease had ended"""
+    # Only a second with a claim counts. It shows that a worker was alive, and that the database took writes.
+    seconds = sorted({int(each.at) for job in h.jobs.values() for each in h.claims(job)})
+    # A rescue of many jobs is one case, because a single session can keep all their rows locked.
+    spans = {
+        (lost.worker, int(lost.ended_at)): (h.local(h.lease_end(job, lost)), h.local(lost.ended_at))
+        for job in h.jobs.values()
+        for lost in h.failed_attempts[job.id]
+        if lost.outcome == "lost"
+        and h.lease_end(job, lost) <= lost.ended_at
+        and not h.causes.was_abandoned(pid_of(lost.worker), h.local(lost.started_at), h.local(lost.ended_at))
+    }
+    delays = [bisect_left(seconds, int(end)) - bisect_left(seconds, int(start)) for start, end in spans.values()]
+    yield from (case(True, "", span) for span in spans.values())
+    if len(delays) >= MIN_RESCUES:
+        late = median(delays)
+        message = f"{len(delays)} rescues came a median of {late:g} s after the lease's end, while workers claimed jobs"
+        yield case(late <= RESCUED_WITHIN, message)
 
 
 @rule("jobs that a worker reported as ended", minimum=100)
@@ -218,4 +249,4 @@ def shutdowns(h: History) -> Cases:
                     yield case(given > h.setup.shutdown - 0.02, message, (run.start, run.end))
 
 
-RULES = (fencing, leases, settlements, causes, quiet, lost_claims, shutdowns)
+RULES = (fencing, leases, rescues, settlements, causes, quiet, lost_claims, shutdowns)

@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import pairwise
 from typing import Any
 
+from chaos.causes import SHORT_STALL
 from chaos.history import History, Row, group
 from chaos.rules.base import Cases, case, label, rule
 
@@ -84,7 +85,7 @@ def run_time_schedules(h: History) -> Cases:
             {_occurrence(h, job) for job in jobs if h.local(_occurrence(h, job)) < each.pause["sent"] - error}
         )
         yield from (case(b - a == 1, f"{name} has no job for the occurrence {a + 1:.0f}") for a, b in pairwise(times))
-        if not h.causes.of_anybody(each.put["sent"], each.pause["sent"]):
+        if not h.causes.of_anybody(each.put["sent"], each.pause["sent"], SHORT_STALL):
             started = times and h.local(times[0]) < each.put["answered"] + 1 + error
             yield case(started, f"{name} has no job for its first occurrence")
 

@@ -6,6 +6,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from itertools import pairwise
 
+from chaos.causes import SHORT_STALL
 from chaos.history import Claim, History, Row, group, pid_of
 from chaos.rules.base import Cases, case, label, rule
 
@@ -116,7 +117,7 @@ def expiry(h: History) -> Cases:
 
 
 def _may_have_begun(h: History, claim: Claim, before: float) -> bool:
-    return claim.at - before < 1 or bool(h.causes.of(pid_of(claim.worker), before, claim.at))
+    return claim.at - before < 1 or bool(h.causes.of(pid_of(claim.worker), before, claim.at, SHORT_STALL))
 
 
 RULES = (delays, retries, expiry)
