@@ -28,7 +28,7 @@ BEAT = 0.25
 WARM_UP = 13
 """The seconds of light work at the start of a run."""
 QUIET = 15
-"""The default seconds of the full workload without faults."""
+"""The default seconds of all features without faults."""
 BACKOFF = (0.5, 1.0)
 """The base and the cap of jobs that declare none, in seconds."""
 SHUTDOWN = 0.5

@@ -48,8 +48,10 @@ STRETCH = 3
 WARM_UP_RATE = 40
 QUIET_RATE = 40
 """The maximum plain jobs a second before the first fault."""
-QUIET_SHARE = 0.5
+QUIET_SHARE = 0.4
 """The share of `FEATURE_RATE` and `LIMITED_RATE` before the first fault."""
+PAUSE, QUIET_PAUSE = 0.3, 3.0
+"""The seconds between two rounds of a scenario, during the faults and before them."""
 STALL_TIMEOUT = 180
 """Seconds without any progress after which a run gives up, and fails."""
 
@@ -279,9 +281,13 @@ class Run:
         self._log.write(event, kind=SLOW_SPELL, component="network", start=start, detail=host.name)
 
     def _start_scenarios(self, client: Client, chosen: Collection[Callable[[Producer], None]]) -> None:
+        def pause() -> float:
+            return PAUSE if self._wanted_rounds else QUIET_PAUSE
+
         for scenario in chosen:
             producer = self._producer(scenario.__name__, client)
-            self._threads.append(self._spawn(producer.name, scenarios.repeat, scenario, producer, self._stop_faults))
+            thread = self._spawn(producer.name, scenarios.repeat, scenario, producer, pause, self._stop_faults)
+            self._threads.append(thread)
 
     def _start_workload(self) -> None:
         def start(name: str, function: Callable[..., None], *arguments: Any) -> None:

@@ -23,10 +23,14 @@ from rowlock.errors import InvalidState, JobFailed, NotFound
 from rowlock.store import schema
 
 
-def repeat(scenario: Callable[[Producer], None], p: Producer, stop: threading.Event) -> None:
-    while not stop.wait(0.3):
+def repeat(
+    scenario: Callable[[Producer], None], p: Producer, pause: Callable[[], float], stop: threading.Event
+) -> None:
+    seconds = 0.3
+    while not stop.wait(seconds):
         with suppress(*ERRORS):
             scenario(p)
+        seconds = pause()
 
 
 def _call(function: Callable[..., Any], *arguments: Any, **options: Any) -> dict[str, Any]:
