@@ -15,6 +15,8 @@ import sqlalchemy as sa
 from support.urls import sync_url
 
 LEASE = 3.0
+LONG_LEASE = 2 * LEASE
+"""The lease of a few jobs, so that claims and renewals have leases of two lengths."""
 WAIT = 1.0
 """The seconds that a handler asks for with `Retry` or `Snooze`."""
 HOUR = 3_600
@@ -26,7 +28,7 @@ BEAT = 0.25
 WARM_UP = 13
 """The seconds of light work at the start of a run."""
 QUIET = 15
-"""The default seconds of the full workload without faults."""
+"""The default seconds of all features without faults."""
 BACKOFF = (0.5, 1.0)
 """The base and the cap of jobs that declare none, in seconds."""
 SHUTDOWN = 0.5
