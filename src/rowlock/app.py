@@ -55,6 +55,7 @@ from rowlock.model.intact import intact
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
+from rowlock.model.log import log
 from rowlock.model.problems import MAX_WAIT
 from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
@@ -81,7 +82,6 @@ from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.attempts.stray_tasks import current_context, note_enqueue, open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Meter, Metric

@@ -30,12 +30,12 @@ from rowlock.features.results.operations import Results
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job import Job
+from rowlock.model.log import log
 from rowlock.model.settings.settings import Settings
 from rowlock.store.connections.caller import is_async
 from rowlock.store.connections.registry import Databases
 from rowlock.store.connections.targets import Target
 from rowlock.store.process_lock import ProcessLock
-from rowlock.worker.monitoring.error_log import log
 
 _lock = ProcessLock()
 _app: DjangoApp | None = None

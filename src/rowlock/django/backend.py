@@ -21,8 +21,8 @@ from rowlock.django.task_job import TaskJob, new_result
 from rowlock.errors import NotFound
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.job import Call, ConfiguredJob
+from rowlock.model.log import log
 from rowlock.model.validation import parsed_id
-from rowlock.worker.monitoring.error_log import log
 
 
 class Backend(BaseTaskBackend):

@@ -13,10 +13,10 @@ from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import KitError, KitValueError
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
+from rowlock.model.log import log
 from rowlock.testing import finding
 from rowlock.testing.case import MAX_LIMIT
 from rowlock.testing.clock import FrozenClock, Parts
-from rowlock.worker.monitoring.error_log import log
 
 __all__ = ["aadvance", "adrain", "advance", "drain", "enqueued"]
 

@@ -18,6 +18,7 @@ from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.model.context import Context
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import handler_traceback
+from rowlock.model.log import log
 from rowlock.model.stop import StopReason
 from rowlock.store.jobs.cancel_requests import cancels_of_running
 from rowlock.store.jobs.leases import JobLeases
@@ -27,7 +28,7 @@ from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import AttemptState
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.monitoring.error_log import describe_error, log
+from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.settler import Settler
 

@@ -10,7 +10,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 
 from rowlock.errors import DatabaseError, NotFound, RowlockError, SettingsError
-from rowlock.worker.monitoring.error_log import describe_error, log, log_failure
+from rowlock.model.log import log
+from rowlock.worker.monitoring.error_log import describe_error, log_failure
 
 
 def check_request(request: Request) -> None:

@@ -15,13 +15,13 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from rowlock.model.access import Access
+from rowlock.model.log import log
 from rowlock.model.settings.url import Password
 from rowlock.store.admin import logins
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
 from rowlock.web.throttle import PER_CLIENT, Throttle, address_limits, addresses
 from rowlock.worker.application import AppView
-from rowlock.worker.monitoring.error_log import log
 
 LOGIN, DEVICE, TOKEN = "rowlock_login", "rowlock_device", "rowlock_token"
 MAX_AGE_S = {LOGIN: 7 * 86_400, DEVICE: 365 * 86_400}

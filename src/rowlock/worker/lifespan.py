@@ -9,8 +9,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, TypeAlias
 
 from rowlock.errors import DeclarationError
+from rowlock.model.log import log
 from rowlock.model.validation import shown
-from rowlock.worker.monitoring.error_log import log, log_failure
+from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.timeouts import end_all
 
 CLOSE_S = 5.0

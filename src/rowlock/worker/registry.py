@@ -15,6 +15,7 @@ from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
 from rowlock.model.job import Job
 from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.log import log
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import (
     Blocked,
@@ -37,7 +38,6 @@ from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.lease_length import LEASE_MARGIN, given_lease, lease_of, must_cover_timeout
-from rowlock.worker.monitoring.error_log import log
 
 if TYPE_CHECKING:
     from rowlock.worker.attempts.running_job import RunningJob

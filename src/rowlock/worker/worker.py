@@ -10,6 +10,7 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import Handlers
@@ -25,7 +26,6 @@ from rowlock.worker.feature import features_of
 from rowlock.worker.host import Host
 from rowlock.worker.lease_renewer import LeaseRenewer
 from rowlock.worker.lifespan import Lifespan
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES

@@ -9,11 +9,11 @@ from time import monotonic
 from rowlock.features.batches.callbacks import end_batches, end_batches_of
 from rowlock.features.batches.sql import PAGE, EndedPage, any_open
 from rowlock.model.batched import batched
+from rowlock.model.log import log
 from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.metrics import Meter
 from rowlock.worker.monitoring.outage import ServiceHealth

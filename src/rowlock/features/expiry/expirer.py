@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 
 from rowlock.features.expiry.sql import cancel_expired, next_expiry
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
-from rowlock.worker.monitoring.error_log import log
 
 MIN_POLL_S = 0.25
 MAX_POLL_S = 5.0

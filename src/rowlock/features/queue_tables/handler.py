@@ -13,6 +13,7 @@ from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.durations import whole_ms
+from rowlock.model.log import log
 from rowlock.model.outcomes import Dead, Retry
 from rowlock.model.settings.settings import Settings
 from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
@@ -20,7 +21,6 @@ from rowlock.store.connections.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec
 from rowlock.worker.lease_length import LEASE_MARGIN, covering
-from rowlock.worker.monitoring.error_log import log
 
 
 class RowHandler(HandlerSpec):

@@ -16,6 +16,7 @@ from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.protocols import Skip
 from rowlock.store.types import MovedJob
@@ -25,7 +26,6 @@ from rowlock.worker.claim.producer import Claimer, LeaseClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.lease_renewer import RenewedLeases
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.resources import WorkerResources
 from rowlock.worker.settler import Settler

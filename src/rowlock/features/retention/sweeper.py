@@ -15,6 +15,7 @@ from rowlock.features.retention.sql import reclaim
 from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
 from rowlock.features.retention.sweep_lease import EVERY, SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.lines import Line, in_line
@@ -22,7 +23,6 @@ from rowlock.worker import fault_points
 from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import consumed_tables
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.registry import served_databases

@@ -17,6 +17,7 @@ from rowlock.features.schedules.dispatch import Dispatched, Dispatcher, InsertEr
 from rowlock.features.schedules.resolver import ADVICE, NAME_TAKEN, NAME_TAKEN_ADVICE, Resolver, is_name_taken, reason
 from rowlock.features.schedules.sql import Fault, Position
 from rowlock.model.batched import batched
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
@@ -25,7 +26,7 @@ from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
-from rowlock.worker.monitoring.error_log import describe_error, log
+from rowlock.worker.monitoring.error_log import describe_error
 
 POLL_S = 1.0
 """The poll interval, for schedules that other processes create. A longer `job.poll_ms` lengthens it."""

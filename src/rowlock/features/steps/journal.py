@@ -16,6 +16,7 @@ from rowlock.features.steps import sql
 from rowlock.features.steps.children import Member
 from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepFailure, StepKind, StepStatus, key_of
 from rowlock.model.error_text import error_class
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_label
 from rowlock.model.outcomes import Dead, Retry, Snooze
 from rowlock.model.payload.codec import WireType
@@ -23,7 +24,6 @@ from rowlock.model.steps import POINT
 from rowlock.model.validation import with_stop
 from rowlock.store.connections.operation import On, Operation, Step
 from rowlock.worker.attempts.running_job import Fact, RunningJob
-from rowlock.worker.monitoring.error_log import log
 
 MAX_STEPS = 10_000
 MAX_BYTES = 16 * 2**20

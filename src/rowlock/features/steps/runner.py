@@ -34,6 +34,7 @@ from rowlock.features.steps.waits import Waiting
 from rowlock.model.attachments import Attachment
 from rowlock.model.error_text import error_class, safe_summary
 from rowlock.model.job import Job
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_label
 from rowlock.model.outcomes import Ack, ContinueAsNew, Dead, Drop, Retry, Waits
 from rowlock.model.payload.codec import WireType
@@ -60,7 +61,6 @@ from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.operation import Operation
 from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.attempts.side_writes import watching
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
 
 E = TypeVar("E", bound=Exception)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from rowlock.model.context import Context
 from rowlock.model.error_text import handler_traceback
+from rowlock.model.log import log
 from rowlock.model.log_labels import job_fields, job_label, noun
 from rowlock.model.stop import StopReason
 from rowlock.store.connections.database import Database
@@ -14,7 +15,7 @@ from rowlock.store.connections.registry import current_schema
 from rowlock.store.driver_errors import unavailable
 from rowlock.store.protocols import NO_CAP
 from rowlock.store.types import Claimed
-from rowlock.worker.monitoring.error_log import log, log_failure
+from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.resources import WorkerResources
 
 

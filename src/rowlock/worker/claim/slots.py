@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from rowlock.model.log import log
 from rowlock.model.settlement import (
     Cancelled,
     End,
@@ -37,7 +38,7 @@ from rowlock.worker.claim.deadline_timer import DeadlineTimer
 from rowlock.worker.claim.slot_pool import PooledShare, SlotPool, SlotShare
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.job_hooks import JobHooks
-from rowlock.worker.monitoring.error_log import describe_error, log
+from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.events import Event
 from rowlock.worker.resources import WorkerResources
 

@@ -8,11 +8,11 @@ from contextvars import Context
 from functools import partial
 from time import monotonic
 
+from rowlock.model.log import log
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.shortage import shortage_of
 from rowlock.worker.resources import WorkerResources
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 
+from rowlock.model.log import log
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
@@ -25,7 +26,6 @@ from rowlock.store.probes import Probe
 from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.resources import WorkerResources

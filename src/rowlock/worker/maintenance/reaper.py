@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from rowlock.model.log import log
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.error_log import describe_error, log
+from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
 PAUSE_S = 10.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from functools import partial
 
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.cancel_requests import apply_cancels
@@ -13,7 +14,6 @@ from rowlock.store.probes import Probe
 from rowlock.store.types import MovedJob
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.resources import WorkerResources
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from rowlock.worker.monitoring.error_log import log
+from rowlock.model.log import log
 from rowlock.worker.monitoring.health import Beat
 
 LONGEST_BOUND_S = 10.0

@@ -7,7 +7,7 @@ import errno
 import os
 from contextvars import Context
 
-from rowlock.worker.monitoring.error_log import log
+from rowlock.model.log import log
 from rowlock.worker.monitoring.health import Beat, Health
 
 RECOVERED_AFTER_S = 2.0

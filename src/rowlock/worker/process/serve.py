@@ -12,12 +12,12 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TypeVar
 
 from rowlock.errors import StartRefused
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.host import Host
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process import http, startup

@@ -12,6 +12,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
+from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
 from rowlock.store.connections.database import Database
@@ -25,7 +26,7 @@ from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
-from rowlock.worker.monitoring.error_log import describe_error, log
+from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import Pauses
 from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.process.http import application

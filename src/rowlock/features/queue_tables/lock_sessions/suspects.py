@@ -12,13 +12,13 @@ from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
+from rowlock.model.log import log
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.suspects import Admit, suspicion
 from rowlock.model.validation import counted
 from rowlock.store.protocols import Skip
 from rowlock.store.types import Claimed, MovedJob
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 
 

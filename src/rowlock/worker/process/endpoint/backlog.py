@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
+from rowlock.model.log import log
 from rowlock.model.settlement import Phase, State
 from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
@@ -20,7 +21,7 @@ from rowlock.store.jobs import sagas
 from rowlock.store.sql_context import with_lock_timeout
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
-from rowlock.worker.monitoring.error_log import describe_error, log, log_failure
+from rowlock.worker.monitoring.error_log import describe_error, log_failure
 from rowlock.worker.monitoring.metrics import Metric, Sample, gauge
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.registry import queues_of
