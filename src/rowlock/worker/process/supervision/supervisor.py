@@ -338,7 +338,7 @@ class Supervisor:
         try:
             self._endpoint = Endpoint(host, port, answers(self._read))
         except StartRefused as error:
-            log.error("%s", error)  # noqa: TRY400 - no traceback needed
+            log.error("%s", error)
             self._code, self._stopping = 1, (0, 0.0)
             self._end_all()
 
