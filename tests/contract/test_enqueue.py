@@ -21,7 +21,7 @@ from rowlock.store import schema
 from rowlock.store.types import LIMITED, READY
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.core]
+pytestmark = pytest.mark.core
 AppFactory = Callable[..., App]
 
 

@@ -20,7 +20,7 @@ from rowlock.testing import TestApp
 from support.databases import Database, SQLite
 from support.django_site import Site, all_drivers
 from support.drivers import connect, done
-from support.writes import Writes
+from support.writes import DAILY, Writes
 
 pytestmark = pytest.mark.sql("postgresql")
 
@@ -144,6 +144,27 @@ async def test_each_write_joins_a_given_or_bound_connection(writes: Writes, data
                 assert (writes.committed(), orders(database)) == (set(), before)
                 await own.end("commit")
             assert (writes.committed(), orders(database)) == (set(served), before + 1)
+    await app.aclose()
+
+
+@pytest.mark.databases("sqlite", reason="E2: the choice of a connection doesn't depend on the database")
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+async def test_a_prepared_call_brings_its_connection(writes: Writes, database: Database, is_async: bool) -> None:
+    # contract: E2, T10
+    app, work, prefix = writes.app, writes.work, "a" * is_async
+    takers: dict[str, Callable[[Any], Any]] = {
+        "many": lambda call: getattr(app, f"{prefix}enqueue_many")([call.using(key="d").prepare()]),
+        "many of a job": lambda call: getattr(work, f"{prefix}enqueue_many")([call.using(key="b").prepare()]),
+        "put": lambda call: getattr(app.schedules, f"{prefix}put")("put", call.prepare(), DAILY),
+        "batch": lambda call: getattr(writes, f"_{prefix}batch")(call.prepare()),
+    }
+    writes.prepare()
+    async with caller("async-connection" if is_async else "connection", database) as own:
+        for take in takers.values():
+            await done(take(work.using(own.raw)))
+        assert writes.committed() == set()
+        await own.end("commit")
+    assert writes.committed() == set(takers)
     await app.aclose()
 
 

@@ -18,7 +18,7 @@ from support.databases import Database
 from support.jobtable import NOON, JobTable, failing, statements
 from support.races import Blocker
 
-pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.core]
+pytestmark = pytest.mark.core
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L6: SQLite has no row locks")
 SETTLED, LOST, BUSY = SettleResult.SETTLED, SettleResult.LOST, SettleResult.BUSY
 
@@ -236,6 +236,16 @@ def test_one_conflict_undoes_no_other_settlement(jobs: JobTable) -> None:
         assert row.attempt == (0 if one.refund else 1)
 
 
+def test_a_value_that_differs_at_any_place_in_a_batch_is_kept(jobs: JobTable) -> None:
+    # contract: L6
+    for odd in range(3):
+        values = [(9_000, "Odd") if n == odd else (1_000, "Usual") for n in range(3)]
+        holds = zip(jobs.running(3), values, strict=True)
+        jobs.db.run(settle, [failed(hold, delay_ms, error_class=name) for hold, (delay_ms, name) in holds])
+        stored = [(row.run_at - NOON, row.error_class) for row in jobs.rows()[-3:]]
+        assert stored == [(timedelta(milliseconds=delay_ms), name) for delay_ms, name in values]
+
+
 def test_only_held_jobs_get_their_results_and_failed_attempts(jobs: JobTable) -> None:
     # contract: L1, L6
     holds = jobs.running(7)
@@ -269,10 +279,13 @@ def test_cancels_and_sagas_in_a_batch_affect_only_their_own_jobs(jobs: JobTable)
     def rejected(hold: LeaseRef) -> Settlement:
         return Settlement(hold.id, hold.token, State.DEAD, "dead", category=ErrorCategory.REJECTED)
 
+    def returned(hold: LeaseRef) -> Settlement:
+        return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", yields_to_cancel=True)
+
     plain, cancelled, completed, lost = jobs.running(4)
-    saga, lost_saga, retrying_saga, cancelled_saga = jobs.running(4, compensation="outstanding")
-    [late] = jobs.running(compensation="past_point")
-    asked = [each.id for each in (cancelled, completed, lost, cancelled_saga, late)]
+    saga, lost_saga, retrying_saga, cancelled_saga, completed_saga = jobs.running(5, compensation="outstanding")
+    late, completed_late = jobs.running(2, compensation="past_point")
+    asked = [each.id for each in (cancelled, completed, lost, cancelled_saga, completed_saga, late, completed_late)]
     jobs.db.run(jobs.db.dialect.note_cancels, asked, None)
     for each in (lost, lost_saga):  # another worker has run them, and they wait for a retry
         jobs.change(each.id, state="pending", token="another's", lease_expires_at=None)
@@ -285,7 +298,9 @@ def test_cancels_and_sagas_in_a_batch_affect_only_their_own_jobs(jobs: JobTable)
         rejected(lost_saga): (LOST, "pending", "outstanding"),
         failed(retrying_saga): (SETTLED, "pending", "outstanding"),
         failed(cancelled_saga): (SettleResult.COMPENSATING, "pending", "running"),
+        returned(completed_saga): (SettleResult.COMPENSATING, "pending", "running"),
         failed(late): (SETTLED, "pending", "past_point"),
+        returned(completed_late): (SETTLED, "succeeded", None),
     }
 
     for repeated in (False, True):

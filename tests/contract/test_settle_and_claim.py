@@ -25,7 +25,7 @@ from support.live import Live
 from support.races import Blocker
 from support.waiting import wait_until_async
 
-pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.core]
+pytestmark = pytest.mark.core
 
 
 @pytest.mark.parametrize("due", [0, 3])
