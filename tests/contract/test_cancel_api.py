@@ -32,7 +32,7 @@ from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.sql, pytest.mark.rest]
 
 jobs = JobGroup()
 
@@ -109,6 +109,7 @@ def test_cancel_works_in_the_callers_transaction(
     assert abs(table.now() - finished) < timedelta(minutes=1)
 
 
+@pytest.mark.main("mariadb")  # it looks keys up on another connection
 def test_cancel_frees_the_key_in_the_same_transaction(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O4, E4

@@ -458,6 +458,19 @@ def test_a_dropped_compensation_never_runs(sagas: Sagas, dropped: list[str]) -> 
     assert (sagas.end(id)[0], sagas.calls) == ("cancelled", [each for each in UNDONE if each not in dropped])
 
 
+def test_dropping_the_last_compensation_ends_only_that_saga(sagas: Sagas) -> None:  # contract: U19
+    @sagas.shop.job()
+    def order(ctx: Context, drops: bool) -> None:
+        ctx.add_compensation("refund", sagas.undo.prepare("refund"))
+        if drops:
+            ctx.drop_compensation("refund")
+        wait(ctx)
+
+    ids = [order.enqueue(drops).id for drops in (False, True, False)]
+    sagas.t.drain()
+    assert [sagas.jobs.get(id).compensation for id in ids] == ["outstanding", None, "outstanding"]
+
+
 @only_logic
 @pytest.mark.parametrize("misuse", ["twice", "unknown drop", "no call", "expires", "debounce", "own key"])
 def test_a_misuse_is_a_step_error_before_the_next_step(sagas: Sagas, misuse: str) -> None:  # contract: U19

@@ -19,7 +19,7 @@ from support.databases import Database
 from support.jobtable import with_end
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.sql("postgresql")
+pytestmark = pytest.mark.sql
 
 AppFactory = Callable[..., App]
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
@@ -228,7 +228,6 @@ def test_aliases_share_the_window(engine: sa.Engine, case: Case) -> None:
     assert charge.using(key="other").enqueue().created
 
 
-@pytest.mark.sql
 @pytest.mark.parametrize("name", ["new.name", "older"])
 def test_a_key_selects_its_job_under_every_alias(case: Case, name: str) -> None:  # contract: J4
     renamed, jobs = JobGroup(), case.kit.app.jobs

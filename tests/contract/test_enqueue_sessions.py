@@ -20,7 +20,7 @@ from rowlock.store.types import Clock, NewJob
 from support.databases import Database
 from support.jobtable import statements
 
-pytestmark = pytest.mark.sql("postgresql")
+pytestmark = pytest.mark.sql
 
 AppFactory = Callable[..., App]
 MARIADB = pytest.mark.databases(

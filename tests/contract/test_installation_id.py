@@ -18,7 +18,7 @@ from support.databases import Database, SQLite, make_database
 from support.jobtable import statements
 from support.live import Live
 
-pytestmark = pytest.mark.sql("postgresql")
+pytestmark = pytest.mark.sql
 
 AppFactory = Callable[..., App]
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E3: a SQLite connection stays with its file")

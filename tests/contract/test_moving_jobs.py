@@ -21,7 +21,7 @@ from support.celery_shop import Shop, shop  # noqa: F401
 from support.databases import Database
 from support.races import each_gap
 
-pytestmark = pytest.mark.sql("postgresql")
+pytestmark = pytest.mark.sql
 
 LATER = "'2090-01-01 00:00:00.000000'"
 PENDING, RUNNING, DEAD = "pending", "running", "dead"

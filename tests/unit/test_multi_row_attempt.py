@@ -22,6 +22,7 @@ class Transaction:
     def __init__(self, *verdicts: SettleResult) -> None:
         self.verdicts = list(verdicts)
         self.committed = self.in_doubt = False
+        self.merged: set[object] = set()
 
     def finish(self) -> None: ...
 
