@@ -229,6 +229,21 @@ async def test_a_busy_key_leaves_the_transaction_usable(
     assert committed(database) == [1, 1, 0]
 
 
+@drivers(postgresql=["psycopg", "asyncpg"], mariadb=["MySQLdb"], mysql=["pymysql"])
+async def test_a_change_sees_the_callers_snapshot(app: App, send: Any, caller: Any, dialect: str) -> None:
+    # contract: O9
+    async with caller(autocommit=True) as own:
+        scope = "CHARACTERISTICS AS " if dialect == "postgresql" else ""
+        await own.sql(f"SET SESSION {scope}TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        await own.begin()
+        await own.sql("SELECT count(*) FROM rowlock_job")
+        id = (await send.using(key="k").aenqueue(TEXT)).id
+        with pytest.raises(TransactionConflict) if dialect == "postgresql" else nullcontext():
+            await own.call(app.jobs, "update", key="k", priority=7, connection=own.raw)
+        await own.sql("COMMIT")
+        assert ((await app.jobs.aget(id)).priority == 7) == (dialect != "postgresql")
+
+
 @ON_POSTGRESQL
 async def test_errors_are_rowlocks_or_the_drivers_own(send: Any, caller: Any) -> None:
     # contract: E2 Z1

@@ -201,6 +201,25 @@ def test_a_transactions_own_changes_are_no_conflict(app: App, order: Any, rival:
                 refused(connection=conn)
 
 
+@has_snapshots
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
+def test_a_caller_without_a_snapshot_needs_no_second_connection(
+    app: App, order: Any, monkeypatch: pytest.MonkeyPatch, database: Database, level: str
+) -> None:
+    # contract: O9
+    id = order.using(key="k").enqueue().id
+    engine = sa.create_engine(database.sync_url, isolation_level=level, poolclass=sa.NullPool)
+    with engine.begin() as conn, monkeypatch.context() as patch:
+        app.jobs.update(id, priority=1, connection=conn)
+        patch.setattr(app.databases["default"], "run", lambda *_: pytest.fail("a second connection was used"))
+        with pytest.raises(NotFound):
+            app.jobs.update(key="other", priority=7, connection=conn)
+        if level == "READ COMMITTED":  # in autocommit mode, Rowlock writes in a transaction of its own
+            app.jobs.update(key="k", priority=7, connection=conn)
+            if conn.dialect.name == "postgresql":
+                assert app.jobs.cancel(key="k", connection=conn).ids == (id,)
+
+
 def test_an_update_by_key_changes_a_job_or_says_why_not(app: App, order: Any, rival: Rival) -> None:
     # contract: O9
     for id, key, racing in rounds(order, rival, BOTH_WAYS):

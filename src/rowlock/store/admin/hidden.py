@@ -27,15 +27,12 @@ def hidden_jobs(
     hidden. Raises `TransactionConflict` for such a job, and for any on PostgreSQL. `at_most` is the number of jobs that
     `find` can return, if it is known.
     """
-    if not db.dialect.has_server or (yield GET_CALLER) is None:
+    if (yield GET_CALLER) is None or not (yield Step(db.dialect.enqueue.keeps_snapshot)):
         return []
     seen: Collection[int] = yield Step(find)
     if len(seen) == at_most:
         return []
     rows: list[Any] = yield Step(lambda conn: _unlocked(conn, db, {*find(conn)} - {*seen}), On.OUTSIDE_SNAPSHOT)
-    if rows:  # in READ COMMITTED, they have only just been committed
-        again: set[int] = {*(yield Step(find))}
-        rows = [row for row in rows if row.id not in again]
     for row in rows:
         if not (db.dialect.enqueue.checks_keys_on_own_connection and row.is_new):
             raise outdated(row.id)
@@ -56,7 +53,7 @@ def outdated(id: int) -> TransactionConflict:
 
 
 def _unlocked(conn: Connection, db: Database, ids: Collection[int]) -> list[Any]:
-    """Return the jobs' rows. Leave out locked ones, because the caller may have changed them itself."""
+    """Return the jobs' rows. Leave out all locked ones, because any lock may be from the caller's own change."""
     columns = "id, (state = 'pending' AND claimed_at IS NULL AND hold IS NULL) AS is_new"
     statements = (db.dialect.select_jobs(columns, part) for part in batched(sorted(ids), db.dialect.max_batch))
     return [row for each in statements for row in fetch(conn, uncached(f"{each} {db.dialect.skip_locked()}"))]

@@ -54,8 +54,12 @@ class EnqueueHooks(ABC):
         """Wake this queue's workers in other processes when the caller commits. `insert` does that by itself."""
 
     def reads_snapshot(self, conn: Connection) -> bool:
-        """Return whether the caller's transaction reads from a snapshot that hides later commits."""
+        """Return whether the caller's transaction has a snapshot that hides later commits even from its writes."""
         return False
+
+    def keeps_snapshot(self, conn: Connection) -> bool:
+        """Return whether the caller's plain reads miss what others have committed since its first statement."""
+        return self.reads_snapshot(conn) and not self.is_autocommit(conn)
 
     def is_autocommit(self, conn: Connection) -> bool:
         """Return whether each statement on a caller's connection is a transaction of its own."""

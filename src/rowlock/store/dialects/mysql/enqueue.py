@@ -73,6 +73,9 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         )
         return [Inserted(nonce, id_) for nonce, id_ in made]
 
+    def keeps_snapshot(self, conn: Connection) -> bool:  # under SERIALIZABLE, every read is a locking read
+        return conn.get_isolation_level() == "REPEATABLE READ" and not self.is_autocommit(conn)
+
     def is_autocommit(self, conn: Connection) -> bool:
         if not super().is_autocommit(conn):
             return False
