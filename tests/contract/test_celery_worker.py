@@ -65,8 +65,11 @@ def send_with_follow_up(shop: Shop, kind: str, ran: list, **options):
 
 
 @on_sqlite
-def test_only_celery_logs_a_tasks_exception(shop: Shop, caplog):
+@pytest.mark.parametrize(("disabled", "logger"), [(False, "celery.app.trace"), (True, "rowlock")])
+def test_a_tasks_exception_is_logged_once(shop: Shop, caplog, monkeypatch, disabled, logger):
     # contract: Y2
+    monkeypatch.setattr(logging.getLogger("celery.app.trace"), "disabled", disabled)  # as `dictConfig` does
+
     @shop.task()
     def fail():
         raise KeyError
@@ -74,7 +77,8 @@ def test_only_celery_logs_a_tasks_exception(shop: Shop, caplog):
     fail.delay()
     with shop.worker():
         shop.idle()
-    assert [each.name for each in caplog.records if each.levelno >= logging.WARNING] == ["celery.app.trace"]
+    assert [each.name for each in caplog.records if each.levelno >= logging.WARNING] == [logger]
+    assert "KeyError" in caplog.text
 
 
 @on_two

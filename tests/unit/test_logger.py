@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import logging.config
 import re
 from collections.abc import Iterator
 from io import StringIO
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import rowlock
 from rowlock import App
+from rowlock.errors import StartRefused
 from rowlock.model.log import log
+from rowlock.model.settings.settings import HttpSettings
 from rowlock.worker.handler_processes.messages import Logged
 from rowlock.worker.monitoring.error_log import log_failure
+from rowlock.worker.process.http import Http
 from support.zygote import run_python
 
 INI = "[loggers]\nkeys=root\n[handlers]\nkeys=\n[formatters]\nkeys=\n[logger_root]\nhandlers=\n"
@@ -81,6 +86,19 @@ def test_its_level_silences_the_logger() -> None:  # contract: S6
     logging.config.dictConfig({"version": 1, "loggers": {"rowlock": {"level": "CRITICAL"}}})
     logging.config.dictConfig({"version": 1})
     assert not log.isEnabledFor(logging.ERROR)
+
+
+@pytest.mark.usefixtures("own_logging")
+def test_a_failed_startup_of_the_http_app_is_logged_after_a_dictconfig(caplog: pytest.LogCaptureFixture) -> None:
+    # contract: S6
+    async def site(_scope: Any, receive: Any, send: Any) -> None:
+        await receive()
+        logging.config.dictConfig({"version": 1})
+        await send({"type": "lifespan.startup.failed", "message": "no vat_id"})
+
+    with pytest.raises(StartRefused):
+        asyncio.run(Http(site, HttpSettings(host="127.0.0.1", port=0), lambda: None).listen())
+    assert "no vat_id" in caplog.text
 
 
 SHOP = """

@@ -93,7 +93,8 @@ class Runner:
             case "discarded":
                 return Discarded(expired=_has_expired(request))
             case "failed" if error is not None and not isinstance(error, Outcome):
-                vars(error).setdefault("__notes__", []).append(f"{_NOTE}{request.id}")  # a copy, maybe frozen
+                notes = [f"{_NOTE}{request.id}"] if ended.is_logged else []
+                vars(error).setdefault("__notes__", []).extend(notes)  # a copy, maybe frozen
                 raise error
             case "failed":  # an outcome would take effect
                 return Dead(f"the task raised {type(error).__name__}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
@@ -33,6 +34,8 @@ class Ended(NamedTuple):
     retry: tuple[str, str] | None = None
     """The name and the key of the retry's job."""
     timed_out: bool = False
+    is_logged: bool = False
+    """Whether the tracer has logged `error`. A `dictConfig` may have disabled its logger, even in one process only."""
     is_announced: bool = False
     """Whether Celery's worker has announced that the task is revoked."""
     follow_ups: Sequence[tuple[TaskMessage, str]] = ()
@@ -72,7 +75,8 @@ def traced(
         return result, Ended("failed", error=portable(refusal), follow_ups=follow_ups)
     finally:
         _raised.reset(token)
-    return result, _ended(sender, raised.get(task_id) or error)._replace(follow_ups=follow_ups)
+    is_logged = task_id in raised and logging.getLogger("celery.app.trace").isEnabledFor(logging.ERROR)
+    return result, _ended(sender, raised.get(task_id) or error)._replace(follow_ups=follow_ups, is_logged=is_logged)
 
 
 def exception_of(info: Any) -> BaseException:

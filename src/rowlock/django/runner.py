@@ -168,4 +168,6 @@ def silence_duplicate_logs() -> None:
 
 def _send(signal: Any, result: Any) -> None:
     backend = get_config().backends.get(result.backend)
-    signal.send_robust(backend and backend.backend_class, task_result=result)
+    for _, error in signal.send_robust(backend and backend.backend_class, task_result=result):
+        if isinstance(error, Exception) and not logging.getLogger("django.dispatch").isEnabledFor(logging.ERROR):
+            log_failure(error, "task %s: a receiver of Django's signal failed", result.id)

@@ -61,6 +61,7 @@ class Http:
                 yield  # `rowlock run` handles signals, so uvicorn must not
 
             async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+                self.lifespan.logger = log  # a `dictConfig` may disable uvicorn's, which would hide a failed startup
                 await super().startup(sockets=sockets)
                 self._close_application, self.lifespan.shutdown = self.lifespan.shutdown, self._after_the_jobs
                 up.set()
@@ -106,7 +107,7 @@ class Http:
             try:
                 await self._server.serve(sockets=[listening])
             except SystemExit:
-                pass  # uvicorn exits after logging a failed startup
+                pass  # uvicorn exits after a failed startup, which its lifespan has logged
             except Exception as error:  # noqa: BLE001 - any error shuts the process down with exit code 1
                 log.error("serving HTTP failed (%s)", describe_error(error))
         if not self._stopping and self._server.started:  # `listen` reports a failed startup

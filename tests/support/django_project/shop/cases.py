@@ -2,6 +2,7 @@
 
 import io
 import json
+import logging
 import sys
 from contextlib import suppress
 from datetime import date, timedelta
@@ -184,6 +185,21 @@ class Tasks(TestCase):  # contract: G1
         assert [error.exception_class for error in result.errors] == [OSError, OSError]
         assert "shop/tasks.py" in result.errors[0].traceback
         assert "secret" not in result.errors[0].traceback
+
+    def test_a_receivers_error_is_logged_once(self):  # contract: S6
+        def receiver(**_):
+            raise KeyError
+
+        signals.task_started.connect(receiver)
+        self.addCleanup(signals.task_started.disconnect, receiver)
+        for disabled, lines in ((False, 0), (True, 1)):
+            tasks.echo.enqueue()
+            with (
+                mock.patch.object(logging.getLogger("django.dispatch"), "disabled", disabled),
+                mock.patch.object(logging.getLogger("rowlock"), "handle") as handle,
+            ):
+                drain()
+            assert sum(each.args[0].levelno == logging.ERROR for each in handle.call_args_list) == lines
 
     def test_frozen_exceptions(self):  # contract: H2
         for each in (tasks.decline, tasks.adecline, tasks.decline_atomically):
