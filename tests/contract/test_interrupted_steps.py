@@ -304,7 +304,75 @@ def test_a_step_that_fails_again_needs_force_again(shop: Shop, bank: Bank) -> No
     assert (shop.run(id), shop.calls) == ("succeeded", ["refund", "ship"])
 
 
-def test_a_parent_names_the_child_that_needs_force(shop: Shop) -> None:  # contract: U5, U10
+@only_logic
+@pytest.mark.parametrize("end", ["raise", "Dead", "another error"])
+def test_a_second_force_retries_the_new_failure(shop: Shop, end: str) -> None:  # contract: U5
+    call = carrier(shop, down := {"reserve", "first card", "mail"})
+
+    @shop.job(max_attempts=1)
+    def order(ctx: Context) -> None:
+        try:
+            ctx.step("reserve", call, "reserve")
+            pay_with_second_card(ctx, call)
+            ctx.step("mail", call, "mail")
+        except StepFailed:
+            ctx.step("alert", call, "alert")
+            if end == "raise":
+                raise
+            raise (Dead("failed") if end == "Dead" else RuntimeError()) from None
+
+    shop.run(id := order.enqueue().id)
+    down.remove("reserve")
+    shop.t.jobs.replay(id, force=True)
+    assert shop.run(id) == "dead"
+    why = shop.t.jobs.explain(id)
+    assert (why.facts["failed_steps"], why.facts["later_steps"]) == (["mail"], ["alert"])
+    assert ("try a plain replay" if end == "another error" else "ends the same way") in why.clauses[-1]
+    down.clear()
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["alert", "reserve", "charge", "mail"])
+
+
+@pytest.mark.parametrize(("end", "first"), [("Dead", "invoice"), ("Dead", "ship"), ("bug", "invoice"), ("bug", "ship")])
+def test_force_leaves_a_parallel_fallback_alone(shop: Shop, end: str, first: str) -> None:  # contract: U5
+    call = carrier(shop, down := {"dhl", "invoice"})
+
+    @shop.job(max_attempts=1)
+    async def order(ctx: Context) -> None:
+        has_shipped = asyncio.Event()
+
+        async def ship() -> None:
+            try:
+                await ctx.astep("dhl", dhl)
+            except StepFailed:
+                await ctx.astep("ups", call, "ups")
+            has_shipped.set()
+
+        async def dhl() -> None:
+            call("dhl")
+
+        async def invoice() -> None:
+            await has_shipped.wait()
+            if end == "bug":  # only the time tells which failure was the last
+                shop.t.advance(1)
+            call("invoice")
+
+        branches = [ctx.astep("invoice", invoice), ship()]
+        try:
+            await asyncio.gather(*(branches if first == "invoice" else reversed(branches)))
+        except StepFailed:
+            await ctx.astep("alert", call, "alert")
+            raise (Dead("no invoice") if end == "Dead" else KeyError()) from None
+
+    id = order.enqueue().id
+    assert shop.run(id) == "dead"
+    down.clear()
+    shop.t.jobs.replay(id, force=True)
+    assert (shop.run(id), shop.calls) == ("succeeded", ["ups", "alert", "invoice"])
+
+
+@pytest.mark.parametrize("parent", ["waits", "alerts", "is a child"])
+def test_a_parent_names_the_child_that_needs_force(shop: Shop, parent: str) -> None:  # contract: U5, U10
     call = carrier(shop, down := {"ship"})
 
     @shop.job(max_attempts=1)
@@ -316,15 +384,27 @@ def test_a_parent_names_the_child_that_needs_force(shop: Shop) -> None:  # contr
 
     @shop.job(max_attempts=1)
     def order(ctx: Context) -> None:
-        ctx.child("shipment", shipment.prepare())
+        try:
+            ctx.child("shipment", shipment.prepare())
+        except StepFailed:
+            if parent == "alerts":
+                ctx.step("alert", list)
+            raise
 
-    id = order.enqueue().id
+    @shop.job(max_attempts=1)
+    def basket(ctx: Context) -> None:
+        ctx.child("order", order.prepare())
+
+    id = (basket if parent == "is a child" else order).enqueue().id
     assert shop.run(id) == "dead"
     down.clear()
     [child] = shop.t.jobs.list(job="shipment").items
-    assert shop.t.jobs.explain(id).facts["child"] == child.id
+    facts = shop.t.jobs.explain(id).facts
+    if parent == "is a child":
+        facts = shop.t.jobs.explain(facts["child"]).facts
+    assert (facts["child"], "failed_steps" in facts) == (child.id, parent == "alerts")
     shop.t.jobs.replay(child.id, force=True)
-    shop.t.jobs.replay(id)
+    shop.t.jobs.replay(id, force=parent == "alerts")
     assert (shop.run(id), shop.calls) == ("succeeded", ["alert", "ship"])
 
 

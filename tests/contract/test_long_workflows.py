@@ -445,13 +445,13 @@ async def test_a_reader_waits_for_the_first_value(
 def test_an_attempt_that_has_lost_its_job_publishes_nothing(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: U17
-    publish = sql.publish
+    publish = sql.note
 
     @shop.job()
     def checkout(ctx: Context) -> None:
         ctx.publish("paid", stage, Stage("paid"))
 
-    monkeypatch.setattr(sql, "publish", lambda c, db, record, *rest: publish(c, db, record._replace(token="x"), *rest))
+    monkeypatch.setattr(sql, "note", lambda c, db, record, *rest: publish(c, db, record._replace(token="x"), *rest))
     id = checkout.enqueue().id
     shop.t.drain()
     assert checkout.published(stage, id=id) is None

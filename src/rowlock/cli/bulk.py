@@ -114,8 +114,7 @@ replay = _command(
 
     A job with steps goes on after the saved ones, or with its compensations once they have begun. If other steps have
     followed a failed one, only --force retries it. They may have replaced or undone its work, so read `jobs explain`
-    first. --force retries the failure that the handler has raised, or else the latest one. It leaves that one alone if
-    the job has finished a later step, and then stopped in another.
+    first. --force retries only the failures that it names, and those that a plain replay retries.
 
     --restart repeats every step. An unfinished saga also needs --force for that, which drops its compensations.
 

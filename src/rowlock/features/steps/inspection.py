@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import select, text
+from sqlalchemy import bindparam, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import outstanding
@@ -99,12 +99,14 @@ SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(
  WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
 _DEAD_CHILDREN = text(f"""
 SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job c ON c.id = m.job_id
- WHERE s.job_id = :id AND s.kind = 'children' AND s.status = 'again' AND c.state = 'dead'
-   AND EXISTS (SELECT 1 FROM rowlock_step f WHERE f.job_id = c.id AND f.status = 'failed')
- ORDER BY c.id LIMIT {MAX_NAMES}""")
+ WHERE s.job_id = :id AND s.kind = 'children' AND (s.status = 'again' OR s.name IN :failed) AND c.state = 'dead'
+   AND EXISTS (SELECT 1 FROM rowlock_step f WHERE f.job_id = c.id AND (f.status = 'failed' OR f.kind = 'children'))
+ ORDER BY c.id LIMIT {MAX_NAMES}""").bindparams(bindparam("failed", expanding=True, type_=_s.name.type))
 _HALTED = text(f"""
 SELECT count(*) FROM rowlock_batch_job m JOIN rowlock_job c ON c.id = m.job_id
  WHERE m.batch = :batch AND {holds_up_parent("c")}""")
+_IF_RAISED = "A plain replay ends the same way. If the work has been undone, purge the job, or cancel it if it's a saga"
+_IF_CAUGHT = "The handler has gone on, and may have replaced the work, so try a plain replay first"
 
 
 def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSteps:
@@ -181,25 +183,28 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
         clauses.append(saga[0])
         facts |= saga[1]
     parts = [", and ".join(clauses)] if clauses else []
-    if state in REPLAY.sources and (forcing := _explain_force(conn, id)):
-        parts.append(forcing[0])
-        facts |= forcing[1]
+    for index, (advice, found) in enumerate(_explain_force(conn, id) if state in REPLAY.sources else ()):
+        parts.append(f"{'then' if index else 'first'} {advice}")
+        facts |= found
     return ("; ".join(parts), facts) if parts else None
 
 
-def _explain_force(conn: Connection, id: int) -> tuple[str, dict[str, object]] | None:
-    """Return what a person has to decide before a replay, about a failed step of the job or of its children."""
-    steps, later = failures_to_force(conn, id)
-    if failed := [step.name for step in steps]:
-        return (
-            f"first decide about {_steps(failed)}, which failed before {_steps(later)}. If the work has been replaced "
-            "or undone, use a plain replay. If it is still needed, replay with --force, which retries it and repeats "
-            "no saved step. The last resort is --restart (with --force for a saga), which repeats every step"
-        ), {"failed_steps": failed, "later_steps": later}
-    for child in conn.scalars(_DEAD_CHILDREN, {"id": id}).all():
-        if failures_to_force(conn, child)[0]:
-            return f"first run `jobs explain {child}`, because that child may need its own --force", {"child": child}
-    return None
+def _explain_force(conn: Connection, id: int) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield what a person has to decide before a replay, about a failed step of the job's children and of its own."""
+    steps, later, is_raised = failures_to_force(conn, id)
+    failed = [step.name for step in steps]
+    for child in conn.scalars(_DEAD_CHILDREN, {"id": id, "failed": failed}).all():
+        # With keys, a child can be older than its parent, and so form a cycle.
+        if any(_explain_force(conn, child)) if child > id else failures_to_force(conn, child)[0]:
+            yield f"run `jobs explain {child}`, because a failure in that child may need --force", {"child": child}
+            break
+    if failed:
+        advice = (
+            f"decide about {_steps(failed)}, which failed before {_steps(later)}. "
+            f"{_IF_RAISED if is_raised else _IF_CAUGHT}. If the work is still needed, replay with --force, which "
+            "repeats no saved step. The last resort is --restart (with --force for a saga), which repeats every step"
+        )
+        yield advice, {"failed_steps": failed, "later_steps": later}
 
 
 def _steps(names: list[str]) -> str:

@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import CorruptPayload, SignalTimeout, StepError, StepFailed
 from rowlock.features.steps import sql
 from rowlock.features.steps.children import Member
-from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepFailure, StepKind, StepStatus, key_of
+from rowlock.features.steps.rows import CALLS, FATAL, WAITS, Checkpoint, Key, StepFailure, StepKind, StepStatus, key_of
 from rowlock.model.error_text import error_class
 from rowlock.model.log import log
 from rowlock.model.log_labels import job_label
@@ -263,9 +263,8 @@ class Journal:
     def keep_handled(self) -> Operation[None]:
         """Save the failures that have led to saved steps. After a forced replay, no new step would save them."""
         for failure in list(self.failures):
-            step = failure.if_caught
-            if (key := self.handled.get(step.name)) and (later := (self._steps or {}).get(key)):
-                yield from self.save(step._replace(number=max(1, min(step.number, later.number - 1))))
+            if self.handled.get(failure.if_caught.name) in (self._steps or ()):
+                yield from self.save(failure.if_caught)
                 self.failures.remove(failure)
 
     def reopen(self, names: list[str], *, is_decision: bool) -> Operation[None]:
@@ -287,7 +286,7 @@ class Journal:
             self.leaving = Snooze(timedelta(0))
         for step in failed:
             if step not in steps:
-                yield own(partial(sql.note_fatal, db=self.db, record=self.record, name=step.name))
+                yield own(partial(sql.note, db=self.db, record=self.record, kind=FATAL, name=step.name))
 
     def _has_led_to_steps(self, failed: Checkpoint) -> bool:
         """Return whether other steps have reacted to a failure. They may have undone or replaced the work."""

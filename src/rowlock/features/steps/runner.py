@@ -28,7 +28,7 @@ from rowlock.features.steps.codecs import published_codec, result_codec
 from rowlock.features.steps.continuation import next_run
 from rowlock.features.steps.journal import Failure, Journal, Leave, own, result_of
 from rowlock.features.steps.markers import Marking
-from rowlock.features.steps.rows import CALLS, WAITS, Checkpoint, Key, StepKind, StepStatus, key_of
+from rowlock.features.steps.rows import CALLS, PUBLISHED, WAITS, Checkpoint, Key, StepKind, StepStatus, key_of
 from rowlock.features.steps.statements import Statements
 from rowlock.features.steps.waits import Waiting
 from rowlock.model.attachments import Attachment
@@ -269,7 +269,7 @@ class StepRunner:
             self._journal.leave(StepError(f"Step {shown(name)} can't publish its value: {error}"))
 
         def write() -> Operation[None]:
-            yield own(lambda conn: sql.publish(conn, self._db, self._running.record, published.name, encoded))
+            yield own(lambda conn: sql.note(conn, self._db, self._running.record, PUBLISHED, published.name, encoded))
 
         return write
 
@@ -662,11 +662,12 @@ def _deciding(error: BaseException | None) -> BaseException | None:
 
 
 def _failed_steps(error: BaseException | None) -> list[str]:
-    """Return the steps whose `StepFailed` is this error, its cause, or a member of it."""
+    """Return the steps whose `StepFailed` is this error, its cause, a member of it, or the context of a `Dead`."""
     if isinstance(error, BaseExceptionGroup):
         members = cast("BaseExceptionGroup[BaseException]", error).exceptions
         return [name for each in members for name in _failed_steps(each)]
-    failure = None if error is None else _first_in(error, StepFailed) or _first_in(error.__cause__, StepFailed)
+    cause = None if error is None else error.__cause__ or (error.__context__ if isinstance(error, Dead) else None)
+    failure = _first_in(error, StepFailed) or _first_in(cause, StepFailed)
     return [] if failure is None else [failure.step]
 
 

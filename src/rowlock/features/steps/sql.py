@@ -155,18 +155,11 @@ def _reopen(conn: Connection, id: int, failed: Any, *, at_once: bool) -> None:
     conn.execute(change.where(later, _s.kind.in_(sorted(WAITS)) | (_s.in_order == 1)).values(in_order=OPTIONAL))
 
 
-def note_fatal(conn: Connection, db: SqlContext, record: Claimed, name: str) -> None:
-    """Note that a step's failure ends the job, and that only a forced replay retries it. Raises `LeaseLost`."""
+def note(conn: Connection, db: SqlContext, record: Claimed, kind: str, name: str, value: str = "null") -> None:
+    """Replace a published value or a note, if the attempt still holds its job. Raises `LeaseLost`."""
     with db.transaction(conn):
         hold(conn, db, record)
-        save_note(conn, db, record.id, FATAL, name, "null", db.clock.host_now())
-
-
-def publish(conn: Connection, db: SqlContext, record: Claimed, name: str, value: str) -> None:
-    """Replace a published value, if the attempt still holds its job. Raises `LeaseLost`."""
-    with db.transaction(conn):
-        hold(conn, db, record)
-        save_note(conn, db, record.id, PUBLISHED, name, value, db.clock.host_now())
+        save_note(conn, db, record.id, kind, name, value, db.clock.host_now())
 
 
 def save_note(conn: Connection, db: SqlContext, id: int, kind: str, name: str, value: str, at: datetime) -> None:
@@ -268,29 +261,31 @@ def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     _end_waits(conn, db, ids, StepKind.SLEEP)
 
 
-def failures_to_force(conn: Connection, id: int) -> tuple[list[Any], list[str]]:
-    """Return the failed steps that only a forced replay is sure to retry, and the names of the steps after them.
+def failures_to_force(conn: Connection, id: int) -> tuple[list[Any], list[str], bool]:
+    """Return the failed steps that a forced replay retries, the steps after them, and whether the handler raised them.
 
-    They are those that the handler has raised, or else the latest one with those that failed right before it.
+    If it didn't, they are the failure that was saved last, and those right before it in the handler's own task.
     """
     job, given_up = schema.job.c, [each.value for each in transitions.GIVEN_UP]
-    found = select(_s.name, _s.kind, _s.status, _s.number).order_by(_s.number, _s.name)
-    rows = fetch(
-        conn, found.where(job.id == id, job.id == _s.job_id, func.coalesce(job.compensation, "").not_in(given_up))
-    )
+    found = select(_s.name, _s.kind, _s.status, _s.number, _s.in_order, _s.saved_at).order_by(_s.number, _s.name)
+    found = found.where(job.id == id, job.id == _s.job_id, func.coalesce(job.compensation, "").not_in(given_up))
+    rows = fetch(conn, found)
     steps = [row for row in rows if row.kind not in {PUBLISHED, START, FATAL} and row.status != StepStatus.CANCELLED]
     if not (failures := [step for step in steps if step.status == StepStatus.FAILED]):
-        return [], []
+        return [], [], False
     raised, saved = {row.name for row in rows if row.kind == FATAL}, {row.name for row in rows if row.kind in CALLS}
     begun = [row.name for row in rows if row.kind == START and row.name not in saved]
     if not (failed := [step for step in failures if step.name in raised]):
-        end = steps.index(failures[-1]) + 1
-        after = {step.status for step in steps[end:]}
-        if StepStatus.DONE in after and (begun or after & {StepStatus.AGAIN, StepStatus.WAITING}):
-            return [], []  # as after a fallback, the job has got past the failure, and has stopped in another step
-        failed = [*takewhile(lambda step: step.status == StepStatus.FAILED, reversed(steps[:end]))][::-1]
-    later = [step.name for step in steps if step.number > failed[0].number and step not in failed]
-    return failed, list(dict.fromkeys(later or begun))
+        last = max(failures, key=lambda step: (step.saved_at, step.number))
+        backwards = reversed(steps[: steps.index(last) + 1])
+        run = takewhile(lambda step: step.status == StepStatus.FAILED and step.in_order, backwards)
+        failed = [*run][::-1] or [last]
+    # A retry has a higher number than the steps that followed its first try.
+    later = [it for it in steps if it not in failed and (it.number > failed[0].number or it.in_order == OPTIONAL)]
+    after = {step.status for step in later}
+    if not raised and StepStatus.DONE in after and (begun or after & {StepStatus.AGAIN, StepStatus.WAITING}):
+        return [], [], False  # as after a fallback, the job has got past the failure, and has stopped in another step
+    return failed, list(dict.fromkeys([step.name for step in later] or begun)), bool(raised)
 
 
 def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int], *, force: bool) -> None:
