@@ -536,7 +536,7 @@ def test_a_delay_between_steps_is_reported(shop: Shop, caplog: pytest.LogCapture
         ctx.sleep("delivery", "1d")
 
     sales = [shop.app.job(name=name, max_attempts=1, timeout=30)(sale) for name in ("inside", "outside")]
-    with TestApp(shop.app) as t:
+    with pytest.warns(RuntimeWarning, match="outside of a step"), TestApp(shop.app) as t:  # noqa: PT031 - warns at its exit
         shop.app.enqueue_many(each.prepare() for each in sales)
         t.drain()
     [warning] = [each for each in caplog.messages if "ctx.transaction" in each]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -24,7 +25,7 @@ def payout(shop: Shop) -> Any:
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [each.getMessage() for each in caplog.records if "ctx.transaction" in each.getMessage()]
+    return [each.getMessage() for each in caplog.records if "outside of a step" in each.getMessage()]
 
 
 @only_logic
@@ -55,6 +56,9 @@ def test_an_enqueue_before_a_wait_is_reported_once(
     assert shop.run(sale.enqueue().id, 3) == "succeeded"
     [warning] = warnings(caplog)
     assert "'sale' enqueued 'payout'" in warning
+    assert "ctx.transaction(" in warning
+    with pytest.warns(RuntimeWarning, match="'sale' enqueued 'payout'"):
+        shop.t.check_failures()
 
 
 @pytest.mark.parametrize("how", ["directly", "in a task", "on a thread"])
@@ -69,7 +73,26 @@ def test_each_async_job_is_reported(shop: Shop, payout: Any, caplog: pytest.LogC
     for name in "ab":
         shop.job(name=name)(sale).enqueue()
     shop.t.drain()
-    assert len(warnings(caplog)) == 2
+    assert ["ctx.atransaction(" in each and "async def" in each for each in warnings(caplog)] == [True, True]
+    with pytest.warns(RuntimeWarning) as emitted:
+        shop.t.check_failures()
+    assert [str(each.message) for each in emitted] == warnings(caplog)
+
+
+@only_logic
+@pytest.mark.parametrize("is_live", [False, True])
+def test_the_kits_warning_breaks_no_handler(shop: Shop, payout: Any, is_live: bool) -> None:  # contract: U27, X1
+    @shop.job()
+    def sale(ctx: Context) -> None:
+        payout.enqueue()
+        ctx.sleep("delivery", "1d")
+
+    with shop.t.worker() if is_live else nullcontext():
+        sale.enqueue()
+    shop.t.drain()
+    assert (shop.calls, shop.t.failures) == (["payout"], [])
+    with pytest.raises(RuntimeWarning, match="outside of a step"):  # warnings are errors here
+        shop.t.check_failures()
 
 
 @pytest.mark.parametrize("is_async", [False, True])

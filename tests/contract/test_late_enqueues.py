@@ -1,11 +1,12 @@
-"""A job that is enqueued after its session's last commit is reported, and nothing else is (E12)."""
+"""A job that is enqueued or changed after its session's last commit is reported, and nothing else is (E12)."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, nullcontext
 from typing import Any
+from unittest.mock import Mock
 
 import flask
 import pytest
@@ -15,11 +16,12 @@ from fastapi import Depends, FastAPI, HTTPException
 from fastapi.responses import JSONResponse
 from fastapi.testclient import TestClient
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from rowlock import App
+from rowlock import App, Signal
 from rowlock.celery import attach
+from rowlock.errors import ConnectionTypeError
 from rowlock.testing import TestApp
 from support.databases import Database
 
@@ -201,3 +203,79 @@ def test_the_kit_fails_only_the_test_that_has_lost_a_job() -> None:  # contract:
     with pytest.raises(AssertionError, match="'welcome' was lost"):
         sign_up(commits=False)
     sign_up(commits=True)
+
+
+@ANY_DATABASE
+@pytest.mark.parametrize("ending", ["", "commit", "rollback", "savepoint", "joined", "connection="])
+def test_the_kit_sees_a_session_that_is_still_open(app: App, ping: Any, engine: sa.Engine, ending: str) -> None:
+    # contract: E12, X1
+    with ExitStack() as outside:
+        conn = outside.enter_context(engine.connect())
+        if ending in {"savepoint", "joined"}:
+            conn.begin()
+        mode = "create_savepoint" if ending == "savepoint" else "rollback_only"
+        bind = engine if ending in {"", "commit", "rollback"} else conn
+        session = outside.enter_context(Session(bind, join_transaction_mode=mode))
+        with (
+            nullcontext() if ending else pytest.raises(AssertionError, match="ping' was lost"),
+            TestApp(app, connection=conn) if ending == "connection=" else TestApp(app, engine=engine),
+        ):
+            session.commit()
+            ping.using(session).enqueue()
+            if ending in {"commit", "rollback"}:
+                with TestApp(app):
+                    pass  # another case that ends meanwhile blames nobody
+                getattr(session, ending)()
+        with TestApp(app):
+            pass  # the next test isn't blamed
+
+
+def test_other_writes_follow_the_same_rule(
+    app: App, ping: Any, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: E12
+    id = ping.using(key="k", delay="1h").enqueue().id
+    app.schedules.put("old", ping, "@daily")
+    lost = {
+        "cancel": lambda: app.jobs.cancel(id),
+        "cancel by key": lambda: app.jobs.cancel(key="k"),
+        "update": lambda: app.jobs.update(id, priority=1),
+        "signal": lambda: ping.signal(Signal[int]("go"), 1, id=id),
+        "put": lambda: app.schedules.put("new", ping, "@daily"),
+        "replace": lambda: app.schedules.put("old", ping, "@hourly"),
+        "pause": lambda: app.queues.pause("default"),
+    }
+    quiet = {
+        "no match": lambda: app.jobs.cancel(key="nobody"),
+        "dry run": lambda: app.jobs.cancel(key="k", dry_run=True),
+        "not paused": lambda: app.queues.resume("default"),
+        "detached": lambda: app.queues.pause("a", detached=True),
+        "committed": lambda: (app.queues.pause("b"), session.commit()),
+        "rolled back": lambda: (app.jobs.cancel(id), session.rollback()),
+    }
+    found = {}
+    for name, write in (lost | quiet).items():
+        caplog.clear()
+        with Session(engine) as session, app.bind(session):
+            session.commit()
+            write()
+        found[name] = sum("was lost" in each for each in caplog.messages)
+    assert found == dict.fromkeys(lost, 1) | dict.fromkeys(quiet, 0)
+
+
+async def test_an_async_cancel_is_reported(app: App, ping: Any, database: Database) -> None:  # contract: E12, X1
+    with pytest.raises(AssertionError, match=r"cancel\) was lost"):
+        async with (
+            AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool)) as session,
+            TestApp(app, engine=database.sync_url),
+        ):
+            id = (await ping.aenqueue()).id
+            await session.commit()
+            await app.jobs.acancel(id, connection=session)
+
+
+@ANY_DATABASE
+@pytest.mark.parametrize("kind", [None, Session, sa.Connection, AsyncSession, AsyncConnection])
+async def test_a_mock_is_refused_with_advice(app: App, ping: Any, kind: type | None) -> None:
+    call = ping.using(Mock(spec=kind))
+    with pytest.raises(ConnectionTypeError, match="Mock an enqueue"):
+        await call.aenqueue() if kind in {AsyncSession, AsyncConnection} else call.enqueue()

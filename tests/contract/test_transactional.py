@@ -231,6 +231,7 @@ async def test_commit_and_rollback_raise(
     async with live.worker():
         record = await live.ended(job.enqueue(Charge("one")))
     assert f"A handler can't {what.replace('rollback', 'roll back')} its attempt's transaction" in str(caught[0])
+    assert ("flush()" if "commit" in what else "begin_nested()") in str(caught[0])
     assert (record.state, record.error_class) == ("dead", "rowlock.errors.TransactionMisuse")
     assert receipts() == []
 

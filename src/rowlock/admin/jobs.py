@@ -527,7 +527,11 @@ class StoredJobs:
             raise ArgumentError(
                 f"{action}() needs an id or a filter. To select all {state} jobs, pass state={state.value!r}."
             )
-        write = partial(Write[Any], self._app._binding, db, detached=detached)
+
+        def has_changed(result: object) -> bool:
+            return not dry_run and (not isinstance(result, BulkResult) or result.count > 0)
+
+        write = partial(Write[Any], self._app._binding, db, detached=detached, has_changed=has_changed)
         if action is Action.CANCEL:
             if id is None:
                 return write(

@@ -73,8 +73,8 @@ class SqlContext:
         self.unreadable_rows: set[str] = set()
         """The unreadable rows that this process has logged."""
         self.discarded: Counter[str] = Counter()
-        """How often each job was enqueued after its session's last commit, and lost. Tenants count in `main`."""
-        self.warned: set[tuple[str, str]] = set()
+        """How often each write came after its session's last commit, and was lost. Tenants count in `main`."""
+        self.warned: dict[tuple[str, str], str] = {}  # the texts that `warn_once` has logged, by message and job
         self.saves_schemas = True
         """Whether to write payload schemas. False in a test's transaction, where the INSERT would block other tests."""
         self.save_schemas_after = 0.0
@@ -114,7 +114,7 @@ class SqlContext:
     def warn_once(self, message: str, job: str, *args: object) -> None:
         """Log a warning about a job, unless this process has done so. `message` formats `job`, then `args`."""
         if (message, job) not in (warned := (self.main or self).warned):
-            warned.add((message, job))
+            warned[message, job] = message % (job, *args)
             log.warning(message, job, *args)
 
     def share_connections(self, other: SqlContext) -> None:

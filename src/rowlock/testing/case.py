@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import warnings
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
@@ -103,7 +103,8 @@ class TestApp:
         self._failures: list[Failure] = []
         self._looked_at = 0
         """The number of failures that the test has read through `failures`."""
-        self._discarded: list[Counter[str]] = []
+        self._checked: list[Database] = []
+        """The test's databases. Unlike `databases`, they are still there after the block."""
         self._allow_failures = allow_failures
         self._leases = leases
         self._given = connection if connection is not None else engine
@@ -126,7 +127,7 @@ class TestApp:
                 routing.names_of(self.app), self._given, Clock(self._clock.now), ending, self.app.settings
             )
             self._open = routing.OpenCase(self.app, databases, self, lambda: None if self._draining else self)
-            self._discarded = [db.discarded for db in databases.values()]
+            self._checked = list(databases.values())
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
             self._ending = ending.pop_all()
@@ -137,6 +138,9 @@ class TestApp:
             self._runner.close()
         self._ending.close()
         self._runner = self._open = None
+        for what, db in late_enqueues.uncommitted():
+            if any(db.discarded is own.discarded for own in self._checked):  # `worker()` has copies of the databases
+                db.discarded[what] += 1
         self.check_failures(error)
 
     async def __aenter__(self) -> Self:
@@ -291,8 +295,9 @@ class TestApp:
     def check_failures(self, error: BaseException | None = None) -> None:
         """Raise an AssertionError if a handler failed and the test didn't read `failures`. Called on exit.
 
-        If the test has already raised `error`, log the failures instead, as they may be the cause. A job that was
-        enqueued after its session's last commit, and so was lost, always fails the test.
+        If the test has already raised `error`, log the failures instead, as they may be the cause. A write that came
+        after its session's last commit, and so was lost, always fails the test. A worker's warning about a write that
+        can repeat or be lost becomes a `RuntimeWarning`.
         """
         __tracebackhide__ = True
         new = [] if self._allow_failures else self._failures[self._looked_at :]
@@ -302,11 +307,15 @@ class TestApp:
             if error is None:
                 raise AssertionError(said) from new[0].exception
             log.error("%s", said)
-        lost = [late_enqueues.message(name) for counts in self._discarded for name in counts]
-        for counts in self._discarded:
-            counts.clear()
+        lost = [late_enqueues.message(what) for db in self._checked for what in db.discarded]
+        warned = [text for db in self._checked for text in db.warned.values()]
+        for db in self._checked:
+            db.discarded.clear()
+            db.warned.clear()
         if lost and error is None:
             raise AssertionError("\n".join(lost))
+        for text in warned if error is None else ():  # pytest shows the log only for a test that fails
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
 
     def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedJob]:
         """Return all enqueued calls of the declared `job`, oldest first. Each has its `arguments` and its `record`.

@@ -76,7 +76,7 @@ class Schedules:
         """
         db, definition = self._definition(name, aliases, call, when, options)
         given, detached = shared_connection([definition.call()], self._app.declared_jobs, connection, detached, who=PUT)
-        return Write(self._app._binding, db, _put(db, definition), detached).run(given, PUT)
+        return Write(self._app._binding, db, _put(db, definition), detached, has_changed=lambda _: True).run(given, PUT)
 
     async def aput(
         self,
@@ -92,7 +92,8 @@ class Schedules:
         """`put` for async code, with the same arguments, result and errors."""
         db, definition = self._definition(name, aliases, call, when, options)
         given, detached = shared_connection([definition.call()], self._app.declared_jobs, connection, detached, who=PUT)
-        return await Write(self._app._binding, db, _put(db, definition), detached).arun(given, PUT)
+        write = Write(self._app._binding, db, _put(db, definition), detached, has_changed=lambda _: True)
+        return await write.arun(given, PUT)
 
     def delete(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Delete a schedule that `put` created. After the commit, it enqueues no job. Jobs already enqueued still run.

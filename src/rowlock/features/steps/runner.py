@@ -601,9 +601,12 @@ class StepRunner:
         if (enqueued := self._running.backend.enqueued_outside_steps) is not None:
             self._db.warn_once(
                 "Job %r enqueued %r outside of a step, and now waits. Each wake-up repeats that enqueue, and a key "
-                "doesn't prevent it. Enqueue in a step, as in ctx.transaction(name, lambda: job.enqueue(…).id).",
+                "doesn't prevent it. Enqueue in a step, as in %s.",
                 self._job.name,
                 enqueued,
+                "await ctx.atransaction(name, start), where `async def start()` awaits job.aenqueue(…)"
+                if self._job._is_async
+                else "ctx.transaction(name, lambda: job.enqueue(…).id)",
             )
 
 

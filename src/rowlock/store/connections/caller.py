@@ -18,10 +18,11 @@ from sqlalchemy.orm import Session, scoped_session
 from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse, WrongDatabase
 from rowlock.model.intact import intact
 from rowlock.model.job import AsyncDriverConnection, DriverConnection
+from rowlock.store.connections import late_enqueues
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.driver.interrupts import cancellable
-from rowlock.store.connections.operation import CHANGE, ENQUEUE, Operation
+from rowlock.store.connections.operation import CHANGE, ENQUEUE, GET_CALLER, Operation, Step
 from rowlock.store.dialects.drivers import driver_of
 from rowlock.store.driver_errors import inactive_transaction_error
 
@@ -135,6 +136,8 @@ class Write(Generic[T]):
     detached: bool
     enqueues: int = 0
     """The number of calls if this is an enqueue. Those use Django's connection even outside of a transaction."""
+    has_changed: Callable[[T], bool] = lambda result: result is not False
+    """Tells from the result whether there is anything to commit."""
 
     def run(self, connection: object, who: str) -> T:
         """Run the operation. `connection` is the caller's argument, and `who` begins the messages of errors."""
@@ -145,7 +148,8 @@ class Write(Generic[T]):
             else borrowing(chosen)
         ) as given:
             conn = None if given is None else sync_connection(given, who=who)
-            return operate.run(db, self.operation, conn, what=ENQUEUE if self.enqueues else CHANGE)
+            operation, what = (self.operation, ENQUEUE) if self.enqueues else (self._change(who), CHANGE)
+            return operate.run(db, operation, conn, what=what)
 
     async def arun(self, connection: object, who: str) -> T:
         """`run` for async code, with the same arguments, result and errors."""
@@ -155,7 +159,15 @@ class Write(Generic[T]):
             return await call
         with borrowing(None if chosen is AMBIENT else chosen) as given:
             conn = None if given is None else await async_connection(given, who=who)
-            return await operate.arun(db, self.operation, conn, what=ENQUEUE if self.enqueues else CHANGE)
+            operation, what = (self.operation, ENQUEUE) if self.enqueues else (self._change(who), CHANGE)
+            return await operate.arun(db, operation, conn, what=what)
+
+    def _change(self, who: str) -> Operation[T]:
+        """Run the operation, and have its loss reported. An enqueue does that itself, with the names of its jobs."""
+        result = yield from self.operation
+        if (caller := (yield GET_CALLER)) and late_enqueues.follows_commit(caller) and self.has_changed(result):
+            yield Step(lambda conn: late_enqueues.expect_commit(conn, self.db, [who], "A change ({})"))
+        return result
 
 
 def refuse_thread_pool(who: str, effect: str) -> None:
@@ -241,24 +253,25 @@ async def async_connection(given: Any, *, who: str) -> AsyncConnection:
         )
     if not isinstance(given, _ASYNC):
         raise _refused(given, who)
-    if isinstance(given, AsyncConnection):
-        if given.sync_connection is None:
-            raise ConnectionTypeError(
-                f"{who}: the AsyncConnection isn't started, or is closed. Use it inside `async with engine.connect() "
-                "as connection:`."
-            )
-        _open(given.sync_connection, who)
-        return given
     try:
-        return await cancellable(given.connection())
+        conn: AsyncConnection = given if isinstance(given, AsyncConnection) else await cancellable(given.connection())
     except UnboundExecutionError:
         raise _no_engine_error(type(given).__name__, who) from None
     except InvalidRequestError as error:
         raise inactive_transaction_error(error, who) from error
+    if conn.sync_connection is None:
+        raise ConnectionTypeError(
+            f"{who}: the AsyncConnection isn't started, or is closed. Use it inside `async with engine.connect() "
+            "as connection:`."
+        )
+    _open(conn.sync_connection, who)
+    return conn
 
 
-def _open(connection: Connection, who: str) -> Connection:
+def _open(connection: Any, who: str) -> Connection:
     if connection.closed:
+        if not issubclass(type(connection), Connection):  # a mock with a `spec` passes `isinstance`
+            raise _refused(connection, who)
         raise ConnectionTypeError(f"{who}: the connection is closed. Pass an open one, or leave out connection=.")
     return connection
 
@@ -272,6 +285,7 @@ def _no_engine_error(kind: str, who: str) -> ConnectionTypeError:
 
 def _refused(given: object, who: str) -> ConnectionTypeError:
     kind = given if inspect.isclass(given) else type(given)
+    advice = 'See "Mock an enqueue" in the testing guide.' if kind.__module__ == "unittest.mock" else _ACCEPTED
     return ConnectionTypeError(
-        f"{who}: Rowlock can't use a {kind.__module__}.{kind.__qualname__} as a connection. {_ACCEPTED}"
+        f"{who}: Rowlock can't use a {kind.__module__}.{kind.__qualname__} as a connection. {advice}"
     )

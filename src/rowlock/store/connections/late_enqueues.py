@@ -2,16 +2,18 @@
 
 A request that is refused on purpose closes its session without a commit, too, and the session can't see why. So only
 this order is reported: a commit, the job and the close, with no flush, commit or rollback after the job, and no flush
-before it.
+before it. A cancel, a signal and every other write follow the same rule.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from rowlock.model.log import log
@@ -24,11 +26,11 @@ LOGGED = 10
 
 @dataclass
 class _SinceCommit:
-    """The jobs that a session has created since its last commit."""
+    """What Rowlock has written in a session since its last commit."""
 
     identity_map: object
     """Closing a session replaces this. The next request may then reuse the session."""
-    jobs: dict[str, SqlContext] = field(default_factory=dict[str, SqlContext])
+    writes: dict[str, SqlContext] = field(default_factory=dict[str, SqlContext])
     is_undone: bool = False
     """Whether the connection has rolled back. It doesn't if the session has joined somebody else's transaction."""
 
@@ -42,25 +44,35 @@ def follows_commit(conn: Connection) -> bool:
     return conn in _of_connection
 
 
-def expect_commit(conn: Connection, db: SqlContext, names: Iterable[str]) -> None:
-    """Note that these jobs were created on a caller's connection, so that their loss can be reported."""
+def expect_commit(conn: Connection, db: SqlContext, names: Iterable[str], kind: str = "Job {!r}") -> None:
+    """Note writes on a caller's connection, so that their loss can be reported. `kind` formats each name."""
     if (since := _of_connection.get(conn)) is not None and not db.dialect.enqueue.is_autocommit(conn):
-        since.jobs.update(dict.fromkeys(names, db.main or db))
+        since.writes.update(dict.fromkeys(map(kind.format, names), db.main or db))
         listen(conn, "commit", _on_connection_commit)
         listen(conn, "rollback", _on_connection_rollback)
 
 
-def message(name: str) -> str:
-    """Return what the log and the test kit say about a discarded job."""
+def uncommitted() -> list[tuple[str, SqlContext]]:
+    """Return the writes that would be reported if all sessions were closed now, each with its database."""
+    found: list[tuple[str, SqlContext]] = []
+    for reference in _of_session.keyrefs():  # a copy, because other threads may commit
+        if (session := reference()) is not None and (since := _of_session.get(session)) and since.writes:
+            with suppress(UnboundExecutionError):  # a session on a connection may have joined its transaction
+                found += since.writes.items() if isinstance(session.get_bind(), Engine) else ()
+    return found
+
+
+def message(what: str) -> str:
+    """Return what the log and the test kit say about a discarded write."""
     return (
-        f"Job {name!r} was lost. It was enqueued after its session's last commit, and closing the session rolled it "
-        "back. Enqueue before the commit, or commit again. To discard a job on purpose, call rollback()."
+        f"{what} was lost. It was written after its session's last commit, so closing the session rolls it back. "
+        "Move the call before the commit, or commit again. To discard it on purpose, call rollback()."
     )
 
 
 def _on_connection_commit(conn: Connection) -> None:
     if (since := _of_connection.get(conn)) is not None:
-        since.jobs.clear()
+        since.writes.clear()
 
 
 def _on_connection_rollback(conn: Connection) -> None:
@@ -90,15 +102,15 @@ def _on_flush(session: Session, _context: object) -> None:
 @event.listens_for(Session, "after_rollback")
 def _on_rollback(session: Session) -> None:
     if (since := _of_session.get(session)) is not None:
-        since.jobs.clear()
+        since.writes.clear()
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _on_end(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is not None or (since := _of_session.get(session)) is None:
         return
-    lost, since.jobs, since.is_undone = since.jobs if since.is_undone else {}, {}, False
+    lost, since.writes, since.is_undone = since.writes if since.is_undone else {}, {}, False
     for name, db in lost.items():
         db.discarded[name] += 1
         if (count := db.discarded[name]) <= LOGGED or str(count).rstrip("0") == "1":
-            log.error("%s Jobs with this name that this process has lost so far: %d.", message(name), count)
+            log.error("%s Such losses in this process so far: %d.", message(name), count)

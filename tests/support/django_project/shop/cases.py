@@ -101,7 +101,10 @@ class Tasks(TestCase):  # contract: G1
             tasks.sell.enqueue(False)
             tasks.asell.enqueue()
             drain()
-        assert ["ctx.transaction" in each for each in logs.output] == [True, True]
+        assert sorted(each.partition("ctx.")[2].partition("(")[0] for each in logs.output) == [
+            "atransaction",
+            "transaction",
+        ]
 
     def test_published_values_and_continue_as_new(self):  # contract: U16, U17
         result, by_key = tasks.vote.enqueue(topic="lunch"), tasks.vote.using(key="vote:lunch")
