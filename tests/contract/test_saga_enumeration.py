@@ -29,7 +29,8 @@ from rowlock.worker.attempts.stray_tasks import current
 from support.shop import Shop, only_logic, open_shop
 
 shop = pytest.fixture(open_shop)
-pytestmark = only_logic
+# An event that enqueues runs inside the handler, so it looks like an enqueue between steps.
+pytestmark = [only_logic, pytest.mark.filterwarnings("ignore:Job .* outside of a step:RuntimeWarning")]
 approval = Signal[None]("approval")
 PARTS = {"readme": 5, "awaiting": 5, "nested": 16, "parallel": 10, "grouped": 10}
 """The sagas, and how many test cases share the pairs of each."""
