@@ -153,6 +153,19 @@ def test_the_session_reads_in_a_steps_transaction_and_writes_after_it(site: Site
     assert (found.state, notes) == ("succeeded", [0, 1, 2])
 
 
+def test_a_read_in_a_steps_transaction_flushes_no_earlier_change(site: Site, database: Database) -> None:
+    # contract: L9
+    @site.jobs.job
+    def order(ctx: Context) -> None:
+        db.session.add(Note(id=5))
+        ctx.transaction("write", lambda: ctx.session().add(Note(id=Note.query.count())))
+        assert db.session.autoflush
+        db.session.commit()
+
+    found, notes = run_beside_a_note(site, database, order)
+    assert (found.state, notes) == ("succeeded", [0, 1, 5])
+
+
 def run_beside_a_note(site: Site, database: Database, job: Any) -> tuple[Any, list[int]]:
     """Add a note with the id 0, and run the job. Return its record, and the ids of all notes."""
     with site.create_app(database.sync_url).app_context():

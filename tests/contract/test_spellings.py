@@ -329,6 +329,7 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
 @pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
 def test_djangos_orm_joins_only_djangos_application(database: Database, tmp_path: Path) -> None:  # contract: L9
     assert "Django's ORM" in REFERENCE.read_text().partition("Rowlock can't see")[2]
+    sync_url = database.sync_url.render_as_string(hide_password=False)
     program = f"""
         from rowlock import App, Context
         plain = App({database.url!r})
@@ -350,14 +351,29 @@ def test_djangos_orm_joins_only_djangos_application(database: Database, tmp_path
             with each.worker_thread(queues=[name]):
                 wait_until(lambda: all(each.jobs.get(id).state == "succeeded" for id in ids))
         assert sorted(texts()) == ["django job", "django step", *["plain job"] * 2, *["plain step"] * 2], texts()
+
+        import logging, sqlalchemy.orm
+        from django.db import transaction
+        logged = []
+        logging.getLogger("rowlock").addFilter(lambda record: logged.append(record.msg))
+
+        def delete_notes():
+            with sqlalchemy.orm.Session(sqlalchemy.create_engine({sync_url!r})) as session, session.begin():
+                session.execute(sqlalchemy.text("DELETE FROM " + Note._meta.db_table))
+
+        @app.job(name="later", transactional=True, max_attempts=1, timeout=60)
+        def later():
+            transaction.on_commit(delete_notes)
+
+        later.enqueue()
+        app.run_burst()
+        assert not texts() and {side_writes.WROTE!r} not in logged
     """
     Site(tmp_path, database.url).run(program, migrate=True)
 
 
 @pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
 def test_a_step_answers_only_for_its_own_changes(shop: Shop) -> None:  # contract: L9, U4
-    shop.declare("step", "the first of the process", lambda _: None)
-    shop.run()
     loaded = threading.local()
     with shop.engine.begin() as conn:
         conn.execute(sa.insert(Entry).values(id=-1, job="old"))
@@ -371,7 +387,7 @@ def test_a_step_answers_only_for_its_own_changes(shop: Shop) -> None:  # contrac
 
     cases = {
         "changed before": (change, lambda _: None, QUIET),
-        "flushed by a query": (change, lambda _: Entry.query.count(), DISCARDS_AND_WARNS),
+        "not flushed by a query": (change, lambda _: Entry.query.count(), QUIET),
         "changed again": (change, lambda _: setattr(loaded.entry, "job", "again"), FAILS),
         "changed": (load, lambda _: setattr(loaded.entry, "job", "new"), FAILS),
         "set to its value": (load, lambda _: setattr(loaded.entry, "job", "old"), QUIET),
@@ -437,6 +453,36 @@ async def test_a_job_is_not_blamed_for_its_neighbours(shop: Shop, is_shared: boo
     assert "_close_impl" not in vars(shared)
 
 
+@pytest.mark.databases("postgresql", reason="the database plays no part, if it allows two writers")
+@pytest.mark.parametrize("ending", ["connection", "close"])
+async def test_a_session_that_another_job_uses_is_left_alone(shop: Shop, ending: str) -> None:  # contract: L9
+    shared, turn, ended = shop.session(), asyncio.Barrier(2), asyncio.Event()
+    with shop.engine.begin() as conn:
+        conn.execute(sa.insert(Entry).values(id=-1))
+
+    @shop.app.job(name="writer", max_attempts=1)
+    async def writer() -> None:
+        entry = shared.get_one(Entry, -1)
+        await turn.wait()
+        await turn.wait()
+        entry.job = "writer"
+        await turn.wait()
+        await asyncio.wait_for(ended.wait(), BOUND)
+        shared.commit()
+
+    @shop.app.job(name="reader", transactional=True, max_attempts=1)
+    async def reader() -> None:
+        await turn.wait()
+        shared.scalar(sa.select(1))
+        await turn.wait()
+        await turn.wait()
+        getattr(shared, ending)()
+
+    shop.app.on("settled")(lambda _: ended.set())
+    verdicts = await asyncio.to_thread(shop.run)
+    assert verdicts == {"reader": LOSES_AND_WARNS, "writer": QUIET if ending == "close" else ONCE}
+
+
 ALL_DATABASES = pytest.mark.databases("sqlite", "postgresql", "mariadb", "mysql", reason="no other session writes")
 
 
@@ -497,6 +543,30 @@ def test_closing_the_handlers_session_keeps_its_changes(shop: Shop, get: Any) ->
     cases: dict[Any, object] = dict.fromkeys([in_except, in_finally, in_savepoint, failed_block, outcome], ONCE)
     cases |= dict.fromkeys([failed_flush, failed_statement], ("IntegrityError", 0, ""))
     expected = declare_all(shop, {**cases, failed_flush_and_error: ("KeyError", 0, "")})
+    assert shop.run() == expected
+
+
+@ALL_DATABASES
+def test_closing_flasks_session_after_an_error_keeps_the_job_alive(shop: Shop) -> None:  # contract: L9
+    def caught_statement(ctx: Context) -> None:
+        with closing(db.session), suppress(sa.exc.IntegrityError):
+            db.session.execute(sa.insert(Entry).values(id=-1))
+        db.session.add(Entry(job=ctx.job))
+
+    def half_a_block(ctx: Context) -> None:
+        db.session.add(earlier := Entry(job=ctx.job))
+        with suppress(KeyError), db.session() as session:
+            session.execute(insert(ctx))
+            raise KeyError
+        assert earlier.job == ctx.job
+
+    def block_in_begin(ctx: Context) -> None:
+        with db.session.begin(), db.session() as session:
+            session.execute(insert(ctx))
+
+    with shop.engine.begin() as conn:
+        conn.execute(sa.insert(Entry).values(id=-1))
+    expected = declare_all(shop, dict.fromkeys([caught_statement, half_a_block, block_in_begin], ONCE))
     assert shop.run() == expected
 
 
@@ -565,7 +635,7 @@ def test_only_a_certain_loss_fails_the_attempt(shop: Shop) -> None:  # noqa: C90
 
 @ALL_DATABASES
 @pytest.mark.parametrize("is_open", [False, True])
-def test_a_long_lived_session_fails_each_attempt(shop: Shop, is_open: bool) -> None:  # contract: L9
+def test_a_long_lived_session_is_reported_in_each_attempt(shop: Shop, is_open: bool) -> None:  # contract: L9
     with shop.engine.begin() as conn:
         conn.execute(sa.insert(Entry).values(id=-1))
     session = shop.session()
@@ -576,8 +646,9 @@ def test_a_long_lived_session_fails_each_attempt(shop: Shop, is_open: bool) -> N
     def pay() -> None:
         session.get_one(Entry, -1).job = "pay"
 
-    assert shop.run() == {"pay": FAILS}
-    assert not session.dirty
+    # The code that began the transaction, outside of any job, may still commit it.
+    assert shop.run() == {"pay": LOSES_AND_WARNS if is_open else FAILS}
+    assert session.in_transaction() is is_open
     assert not session.dispatch.do_orm_execute, "on SQLAlchemy 2.0, any such listener breaks yield_per"
 
 
@@ -610,16 +681,27 @@ async def test_concurrent_handlers_answer_for_their_own_sessions(shop: Shop) -> 
 
 @pytest.mark.rest
 @pytest.mark.databases("sqlite", reason="the database plays no part")
-def test_a_worker_without_transactions_watches_no_session(migrated_database: Database) -> None:
+def test_the_first_step_of_a_process_is_watched(migrated_database: Database) -> None:  # contract: L9
     program = f"""
-from sqlalchemy.orm import Session
-from rowlock import App
-app = App({migrated_database.url!r}, max_attempts=1, timeout=5)
-@app.job(name="plain")
-def plain(): ...
-plain.enqueue()
-assert app.run_burst()
-assert not Session().dispatch.after_transaction_create
+from sqlalchemy import create_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from rowlock import App, Context
+class Base(DeclarativeBase): ...
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+Base.metadata.create_all(engine := create_engine({migrated_database.url!r}))
+app = App(engine, max_attempts=1, timeout=5)
+@app.job(name="pay")
+def pay(ctx: Context):
+    with Session(engine) as session:
+        session.add(order := Order(id=1))
+        session.commit()
+        session.refresh(order)
+        ctx.transaction("pay", lambda: setattr(order, "id", 2))
+id = pay.enqueue().id
+app.run_burst()
+assert app.jobs.get(id).error_class == "rowlock.errors.TransactionMisuse"
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from math import ceil
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast
 from weakref import WeakSet
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransactionOrigin
 
 from rowlock.errors import TransactionMisuse
 from rowlock.model.outcomes import Outcome
@@ -383,9 +383,9 @@ class JoinedSession(Session):
         try:
             if self.is_active:
                 self.flush()
-                if self.join_transaction_mode == "create_savepoint" and not self.in_nested_transaction():
-                    self.expunge_all()  # first, or the commit would expire the objects
-                    self.commit()  # ends the session's savepoint, or a later `rollback()` would undo the changes
+                if self._has_savepoint():
+                    self.expunge_all()  # first, or the objects would expire
+                    self._end_savepoint()  # or a later `rollback()` would undo the changes
         except Exception as error:  # noqa: BLE001 - in a `finally` block, it would hide the handler's exception
             self.info[OWNER].close_error = error
         if not self.is_active and not self.in_nested_transaction():
@@ -396,6 +396,12 @@ class JoinedSession(Session):
 
     def __enter__(self) -> Self:
         self.flush()  # so that an error in the block doesn't discard earlier changes
+        if self._has_savepoint() and cast("Any", self.get_transaction()).origin is SessionTransactionOrigin.AUTOBEGIN:
+            expires, self.expire_on_commit = self.expire_on_commit, False
+            try:
+                self.commit()  # the block gets a savepoint of its own
+            finally:
+                self.expire_on_commit = expires
         return self
 
     def __exit__(self, type_: object, value: object, traceback: object) -> None:
@@ -404,6 +410,21 @@ class JoinedSession(Session):
                 self.flush()
             elif not isinstance(value, Outcome):
                 self.expunge_all()
+                if self._has_savepoint():
+                    self.rollback()
+
+    def _has_savepoint(self) -> bool:
+        """Return whether `commit` and `rollback` would end the session's own savepoint, and no other."""
+        is_outermost = self.in_transaction() and not self.in_nested_transaction()
+        return self.join_transaction_mode == "create_savepoint" and self.is_active and is_outermost
+
+    def _end_savepoint(self) -> None:
+        try:
+            self.connection().exec_driver_sql("SELECT 1")
+        except DBAPIError:  # after a failed statement, PostgreSQL only allows a rollback
+            self.rollback()
+        else:
+            self.commit()
 
     def _merge(self, state: Any, *args: Any, **kwargs: Any) -> Any:
         self.info[OWNER].merged.add(state)  # unlike `merge`, this also sees the related objects

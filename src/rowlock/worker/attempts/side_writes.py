@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import async_session
-from sqlalchemy.orm import Session, object_mapper
+from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.orm.attributes import instance_state
 
 from rowlock.errors import TransactionMisuse
@@ -47,12 +47,15 @@ UNSAVED = (
 )
 _WATCH = "rowlock_watch"
 """The entry in a session's `info` for its `Watch`."""
+_USERS = "rowlock_attempts"
+"""The entry for the attempts that have used it."""
 
 _watch: ContextVar[Watch | None] = ContextVar("rowlock_side_writes", default=None)
 _used: WeakKeyDictionary[TaskOwner, WeakSet[Session]] = WeakKeyDictionary()
 """The sessions of each attempt. SQLAlchemy emits no session event when a step changes an object that is loaded."""
 _session_of: WeakKeyDictionary[Connection, ref[Session]] = WeakKeyDictionary()
-_installing = threading.Lock()
+_only_in_jobs: WeakSet[Session] = WeakSet()
+"""The sessions whose transaction a job began, and only jobs have used."""
 
 
 class Watch:
@@ -72,10 +75,16 @@ class Watch:
         """The changed objects of closed sessions, each with whether the handler certainly meant to save it."""
         self._kept: list[Session] = []
         """Sessions that must outlive their variables. Keeping all would keep their connections from the pool."""
+        self._without_autoflush: list[Session] = []
 
     def add(self, session: Session) -> None:
         """Begin to watch a session."""
         session.info[_WATCH], self.earlier[session] = self, _changes(session)
+        if _has_other_users(session):
+            self.shared.add(session)
+        elif self.earlier[session] and session.autoflush:
+            session.autoflush = False  # or a query would write, and take locks that this transaction may need
+            self._without_autoflush.append(session)
         self._kept = [session, *(each for each in self._kept if each.new or each.dirty or each.deleted)]
         private: Any = session  # closing emits no event before it drops the changes
         private._close_impl = partial(self._close_session, session, private._close_impl, sys.exception())  # noqa: SLF001
@@ -97,6 +106,7 @@ class Watch:
                 "be lost. Make them through ctx.session() or ctx.asession(). To discard them, roll that session back."
             )
         self.transaction.finish()
+        self.is_open = False  # Django's `on_commit` callbacks run before `close`
 
     def close(self) -> bool:
         """Stop watching. Return whether any session, open or closed, has left a change unsaved."""
@@ -104,6 +114,8 @@ class Watch:
         for session in sessions:
             vars(session).pop("_close_impl", None)
             session.info.pop(_WATCH, None)
+        while self._without_autoflush:
+            self._without_autoflush.pop().autoflush = True
         self.is_same = partial(self.is_same, may_connect=False)  # an async engine can't connect from here
         with suppress(RuntimeError):  # another thread is changing its session
             return bool(self.dropped.keys() - self.transaction.merged) or any(map(self._unsaved, sessions))
@@ -125,6 +137,7 @@ class Watch:
         # The handler may catch a new exception, and mean to do without the changes. An async session can't see it.
         is_new = sys.exception() is not None and sys.exception() is not old_error
         is_meant = not is_new and async_session(session) is None and _watch_here() is self
+        is_meant = is_meant and not _has_other_users(session)
         self.dropped.update({instance_state(each): (each, is_meant) for each in self._unsaved(session)})
         close(*args, **kwargs)
 
@@ -132,8 +145,6 @@ class Watch:
 @contextmanager
 def watching(db: Database, job: str, transaction: HandlerTransaction) -> Generator[Watch]:
     """Watch the sessions that the block uses. At its end, warn of their writes and unsaved changes, once per job."""
-    with _installing:
-        _install()
     _watch.set(watch := Watch(db, transaction))
     try:
         if (attempt := current.get()) is not None:
@@ -145,14 +156,6 @@ def watching(db: Database, job: str, transaction: HandlerTransaction) -> Generat
             db.warn_once(UNSAVED, job)
         if watch.has_written:
             db.warn_once(WROTE, job)
-
-
-@cache
-def _install() -> None:
-    """Listen to all sessions from now on. Programs without a handler's transaction never do."""
-    event.listen(Session, "after_transaction_create", _on_use)
-    event.listen(Session, "loaded_as_persistent", _on_use)  # the session's transaction may be older than the listeners
-    event.listen(Session, "before_attach", _on_attach)
 
 
 def _changes(session: Session) -> dict[object, list[object]]:
@@ -177,13 +180,32 @@ def _watch_here() -> Watch | None:
     return watch if watch is not None and watch.is_open else None  # a task can outlive the transaction
 
 
+def _has_other_users(session: Session) -> bool:
+    """Return whether another running attempt, or code outside of any job, may still commit the session."""
+    attempts = list(session.info.get(_USERS, ()))
+    return session not in _only_in_jobs or any(each is not current.get() and each.ended is None for each in attempts)
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and current.get() is not None:
+        _only_in_jobs.add(session)
+    _on_use(session)
+
+
+@event.listens_for(Session, "loaded_as_persistent")  # the only sign of a session whose transaction no job began
 def _on_use(session: Session, *_: object) -> None:
-    watch, owner = _watch_here(), session.info.get(_WATCH)
+    attempt, watch, owner = current.get(), _watch_here(), session.info.get(_WATCH)
     if watch is not None and session is watch.transaction.orm_session:
         return
-    if (attempt := current.get()) is not None and session not in (used := _used.setdefault(attempt, WeakSet())):
-        used.add(session)
+    if attempt is None:
+        _only_in_jobs.discard(session)
+    elif attempt not in session.info.get(_USERS, ()):
+        session.info.setdefault(_USERS, WeakSet()).add(attempt)
+        _used.setdefault(attempt, WeakSet()).add(session)
         event.listen(session, "after_begin", _on_begin)
+    if watch is None and owner is None:
+        return
     if owner is None and watch is not None:
         watch.add(session)
     for each in filter(None, (owner, watch)):
@@ -191,6 +213,7 @@ def _on_use(session: Session, *_: object) -> None:
             each.shared.add(session)
 
 
+@event.listens_for(Session, "before_attach")
 def _on_attach(session: Session, instance: object) -> None:
     _on_use(session)
     if (watch := _watch_here()) is not None:
