@@ -193,8 +193,14 @@ def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
     _on_use(session)
 
 
-@event.listens_for(Session, "loaded_as_persistent")  # the only sign of a session whose transaction no job began
-def _on_use(session: Session, *_: object) -> None:
+@event.listens_for(Session, "loaded_as_persistent")
+def _on_load(session: Session, _instance: object) -> None:
+    """Notice a session whose transaction no job began. This runs for each row, so it must be cheap."""
+    if current.get() is not None and session not in _only_in_jobs:
+        _on_use(session)
+
+
+def _on_use(session: Session) -> None:
     attempt, watch, owner = current.get(), _watch_here(), session.info.get(_WATCH)
     if watch is not None and session is watch.transaction.orm_session:
         return
@@ -204,8 +210,6 @@ def _on_use(session: Session, *_: object) -> None:
         session.info.setdefault(_USERS, WeakSet()).add(attempt)
         _used.setdefault(attempt, WeakSet()).add(session)
         event.listen(session, "after_begin", _on_begin)
-    if watch is None and owner is None:
-        return
     if owner is None and watch is not None:
         watch.add(session)
     for each in filter(None, (owner, watch)):
