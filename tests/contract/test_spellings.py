@@ -645,6 +645,8 @@ def test_a_long_lived_session_is_reported_in_each_attempt(shop: Shop, is_open: b
     @shop.app.job(name="pay", transactional=True)
     def pay() -> None:
         session.get_one(Entry, -1).job = "pay"
+        if is_open:  # otherwise it is unseen
+            session.add(Entry(job="pay"))
 
     # The code that began the transaction, outside of any job, may still commit it.
     assert shop.run() == {"pay": LOSES_AND_WARNS if is_open else FAILS}

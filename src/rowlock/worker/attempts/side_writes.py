@@ -4,7 +4,8 @@ A change that such a session has certainly lost fails the attempt. Other unsaved
 writes. A Core connection isn't watched: it is the way to write separately on purpose.
 
 Don't listen on `Engine`, which slows down Rowlock's own statements (`direct.py`), or for `do_orm_execute`, which breaks
-`yield_per` with `selectinload` on SQLAlchemy 2.0. A context variable keeps other jobs and web requests out of sight.
+`yield_per` with `selectinload` on SQLAlchemy 2.0. A listener for each loaded row would slow all queries by a quarter.
+A context variable keeps other jobs and web requests out of sight.
 """
 
 from __future__ import annotations
@@ -193,13 +194,6 @@ def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
     _on_use(session)
 
 
-@event.listens_for(Session, "loaded_as_persistent")
-def _on_load(session: Session, _instance: object) -> None:
-    """Notice a session whose transaction no job began. This runs for each row, so it must be cheap."""
-    if current.get() is not None and session not in _only_in_jobs:
-        _on_use(session)
-
-
 def _on_use(session: Session) -> None:
     attempt, watch, owner = current.get(), _watch_here(), session.info.get(_WATCH)
     if watch is not None and session is watch.transaction.orm_session:
@@ -209,7 +203,6 @@ def _on_use(session: Session) -> None:
     elif attempt not in session.info.get(_USERS, ()):
         session.info.setdefault(_USERS, WeakSet()).add(attempt)
         _used.setdefault(attempt, WeakSet()).add(session)
-        event.listen(session, "after_begin", _on_begin)
     if owner is None and watch is not None:
         watch.add(session)
     for each in filter(None, (owner, watch)):
@@ -224,9 +217,10 @@ def _on_attach(session: Session, instance: object) -> None:
         watch.dropped.pop(instance_state(instance), None)  # its new session saves the changes
 
 
+@event.listens_for(Session, "after_begin")
 def _on_begin(session: Session, _transaction: object, conn: Connection) -> None:
     """Watch a session's statements. Its own events miss queries, the `bulk_*` methods and enqueues."""
-    if (watch := _watch_here()) is None or conn is not watch.transaction.sync:
+    if _USERS in session.info and ((watch := _watch_here()) is None or conn is not watch.transaction.sync):
         _session_of[conn] = ref(session)
         listen(conn, "before_cursor_execute", _before_statement)
 
