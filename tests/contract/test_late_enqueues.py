@@ -217,7 +217,7 @@ def test_the_kit_sees_a_session_that_is_still_open(app: App, ping: Any, engine: 
         bind = engine if ending in {"", "commit", "rollback"} else conn
         session = outside.enter_context(Session(bind, join_transaction_mode=mode))
         with (
-            nullcontext() if ending else pytest.raises(AssertionError, match="ping' was lost"),
+            nullcontext() if ending else pytest.warns(RuntimeWarning, match="ping' isn't committed"),
             TestApp(app, connection=conn) if ending == "connection=" else TestApp(app, engine=engine),
         ):
             session.commit()
@@ -265,8 +265,8 @@ def test_other_writes_follow_the_same_rule(
 async def test_an_async_cancel_is_reported(app: App, ping: Any, database: Database) -> None:  # contract: E12, X1
     with pytest.raises(AssertionError, match=r"cancel\) was lost"):
         async with (
-            AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool)) as session,
             TestApp(app, engine=database.sync_url),
+            AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool)) as session,
         ):
             id = (await ping.aenqueue()).id
             await session.commit()

@@ -515,7 +515,7 @@ def test_closing_the_handlers_session_keeps_its_changes(shop: Shop, get: Any) ->
             write(get, "with", ctx)
 
     def failed_block(ctx: Context) -> None:
-        write(get, "", ctx)
+        write(get, "" if get is Context.session else "commit", ctx)  # Flask's session rolls back to its last commit
         with suppress(KeyError), get(ctx) as session:
             session.add(Entry(job=ctx.job))
             raise KeyError
@@ -554,11 +554,12 @@ def test_closing_flasks_session_after_an_error_keeps_the_job_alive(shop: Shop) -
         db.session.add(Entry(job=ctx.job))
 
     def half_a_block(ctx: Context) -> None:
-        db.session.add(earlier := Entry(job=ctx.job))
+        db.session.add(Entry(job=ctx.job))
+        db.session.commit()
+        db.session.add(Entry(job=ctx.job))  # as in a view, the error discards this together with the block's write
         with suppress(KeyError), db.session() as session:
             session.execute(insert(ctx))
             raise KeyError
-        assert earlier.job == ctx.job
 
     def block_in_begin(ctx: Context) -> None:
         with db.session.begin(), db.session() as session:

@@ -140,7 +140,7 @@ class TestApp:
         self._runner = self._open = None
         for what, db in late_enqueues.uncommitted():
             if any(db.discarded is own.discarded for own in self._checked):  # `worker()` has copies of the databases
-                db.discarded[what] += 1
+                db.warn_once(late_enqueues.STILL_OPEN, what)
         self.check_failures(error)
 
     async def __aenter__(self) -> Self:

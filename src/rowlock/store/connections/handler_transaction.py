@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from math import ceil
-from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
 from weakref import WeakSet
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-from sqlalchemy.orm import Session, SessionTransactionOrigin
+from sqlalchemy.orm import Session
 
 from rowlock.errors import TransactionMisuse
 from rowlock.model.outcomes import Outcome
@@ -396,13 +396,7 @@ class JoinedSession(Session):
     reset = close
 
     def __enter__(self) -> Self:
-        self.flush()  # so that an error in the block doesn't discard earlier changes
-        if self._has_savepoint() and cast("Any", self.get_transaction()).origin is SessionTransactionOrigin.AUTOBEGIN:
-            expires, self.expire_on_commit = self.expire_on_commit, False
-            try:
-                self.commit()  # the block gets a savepoint of its own
-            finally:
-                self.expire_on_commit = expires
+        self.flush()  # an error in the block then keeps earlier changes, unless it rolls back to a savepoint
         return self
 
     def __exit__(self, type_: object, value: object, traceback: object) -> None:

@@ -22,6 +22,10 @@ from rowlock.store.sql_context import SqlContext
 
 LOGGED = 10
 """How many losses of each job are logged. After that, only the 100th, the 1,000th and so on are."""
+STILL_OPEN = (
+    "%s isn't committed at the end of the test. It was written after its session's last commit, so closing the session "
+    "would lose it. Move the call before the commit. If the test means to discard it, call rollback() in the test."
+)
 
 
 @dataclass
