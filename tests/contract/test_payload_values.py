@@ -312,6 +312,7 @@ def test_names_are_refused_where_they_are_declared(text: str) -> None:
 
 @pytest.mark.parametrize("strict", [True, False], ids=["strict", "sql_mode=''"])
 @pytest.mark.parametrize("letter", ["x", "\U0001f600"], ids=["ascii", "emoji"])
+@pytest.mark.sql
 def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     bench: Callable[..., Bench], engine: sa.Engine, dialect: str, letter: str, strict: bool
 ) -> None:

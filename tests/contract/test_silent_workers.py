@@ -185,11 +185,10 @@ async def test_a_handler_that_overruns_keeps_its_row(  # contract: K2
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.databases("mariadb", "mysql", reason="K2: elsewhere, the caller's own session locks the keys")
 def test_a_key_lock_outlasts_the_wait_of_the_callers_insert(  # contract: K2
     app_factory: Callable[..., App], database: Database, engine: sa.Engine, is_lost: bool
 ) -> None:
-    if database.dialect == "postgresql":
-        pytest.skip("the caller's own session locks the keys")
     live, seen = Live(app_factory, database), list[Any]()
     work = declare(live, "claim", "")
 

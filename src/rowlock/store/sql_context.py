@@ -297,7 +297,7 @@ def begin_writing(conn: Connection, db: SqlContext) -> None:
     releasing a savepoint would commit.
     """
     if db.dialect.one_writer:
-        conn.exec_driver_sql("UPDATE rowlock_job SET id = id WHERE 0 = 1")
+        conn.exec_driver_sql("UPDATE rowlock_meta SET value = value WHERE name = ''")  # matches no row
 
 
 @contextmanager
