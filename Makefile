@@ -18,7 +18,7 @@ endef
 
 define SUITES
 Each test case is in exactly one of these:
-SUITE=main              each feature on SQLite, and the core tests on the servers, too; the default
+SUITE=main              each feature on SQLite, and the core tests on PostgreSQL and MariaDB, too; the default
 SUITE=rest              every other story once, and on each database that changes its SQL or its locking
 SUITE=kill              the same for real workers that are killed
 SUITE=slow              the same for cases that take minutes or a gigabyte

@@ -16,6 +16,8 @@ SERVERS = ("postgresql", "mariadb", "mysql")
 DIALECTS = ("sqlite", *SERVERS)
 SQL_DIALECTS = ("postgresql", "mysql")
 """Where a test marked `sql` runs, unless it names its servers. MariaDB shares the dialect of MySQL."""
+MAIN_DIALECTS = ("sqlite", "postgresql", "mariadb")
+"""Those of `make test`. MySQL would add a seventh to its time, and each process would start a server."""
 SUITES = ("main", "rest", "kill", "repeats", "slow")
 NOT_MAIN = ("kill", "races", "plans")  # folders
 
@@ -29,7 +31,7 @@ def assign(items: Sequence[pytest.Function]) -> dict[pytest.Function, str]:
             suites[item] = "repeats"
         elif _is(item, "slow"):
             suites[item] = "slow"
-        elif _is_for(item, "main", DIALECTS) or (_can_be_main(item) and variant not in taken):
+        elif _is_for(item, "main", MAIN_DIALECTS) or (_can_be_main(item) and variant not in taken):
             suites[item] = "main"
             taken.add(variant)
         else:
@@ -86,7 +88,8 @@ def _depends_on_its_database(item: pytest.Function) -> bool:
 def _can_be_main(item: pytest.Function) -> bool:
     if _is(item, "rest") or _folder(item) in NOT_MAIN or hypothesis.is_hypothesis_test(item.obj):
         return False
-    return dialect_of(item) not in SERVERS or _is(item, "core")
+    dialect = dialect_of(item)
+    return dialect not in SERVERS or (_is(item, "core") and dialect in MAIN_DIALECTS)
 
 
 def _variant(item: pytest.Function) -> object:
