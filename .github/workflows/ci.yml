@@ -23,7 +23,7 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=4g # tests kill process trees, and keep throw-away servers in /dev/shm
-    # On two cores, `rest` takes up to 20 minutes. Installing the packages, MySQL and .venv takes a few more.
+    # On two cores, `rest` takes about 15 minutes. Installing the packages, MySQL and .venv takes a few more.
     timeout-minutes: 30
     strategy:
       fail-fast: false
