@@ -1,6 +1,6 @@
 """Jobs that a caller's REPEATABLE READ transaction can't see as they are now.
 
-A change that names such a job, by id or key, must not miss it in silence. It changes the job, or raises.
+A change that names such a job, by id or key, changes it or raises. Only a hidden job that is also locked is missed.
 """
 
 from __future__ import annotations
