@@ -16,7 +16,7 @@ from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.model.settlement import success
 from rowlock.model.suspects import Admit
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.driver import direct
+from rowlock.store.driver import direct
 from rowlock.store.jobs.claim import peek, settle_and_claim
 from rowlock.store.jobs.renew import renew
 from rowlock.store.jobs.settle import settle

@@ -15,8 +15,8 @@ from rowlock import App
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections import pool
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.driver import direct
 from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.driver import direct
 from support.databases import Database
 from support.live import Live
 from support.proxy import Proxy

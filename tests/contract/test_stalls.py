@@ -24,9 +24,9 @@ from sqlalchemy.orm import Session
 from rowlock import App, Context, Every, JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections import engines
-from rowlock.store.connections.driver import interrupts
 from rowlock.store.connections.engines import is_cut
 from rowlock.store.connections.pool import PoolRules
+from rowlock.store.driver import interrupts
 from rowlock.worker import settler
 from rowlock.worker.claim.producer import JobClaimer
 from rowlock.worker.maintenance import listener

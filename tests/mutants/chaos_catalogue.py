@@ -258,7 +258,7 @@ BUGS: list[Mutant] = [
     bug(
         "direct: a statement is sent again after its connection broke",
         Change(
-            f"{STORE}/connections/driver/direct.py",
+            f"{STORE}/driver/direct.py",
             "        _raise(conn, error, query.sql, cursor)\n",
             "        try:\n"
             "            _raise(conn, error, query.sql, cursor)\n"

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from rowlock.store.connections.driver.interrupts import cancellable
+from rowlock.store.driver.interrupts import cancellable
 
 
 async def times_out() -> None:

@@ -19,7 +19,7 @@ from rowlock.declare.group import JobGroup
 from rowlock.django import registry, results, session_watch
 from rowlock.django.config import Config, get_config, routed_alias
 from rowlock.django.database import DjangoDatabase
-from rowlock.django.databases import DjangoDatabases
+from rowlock.django.database_resolver import DatabaseResolver
 from rowlock.django.hooks import run_hooks
 from rowlock.django.middleware import transaction_guard
 from rowlock.django.runner import TaskRunner, silence_duplicate_logs
@@ -65,7 +65,7 @@ class DjangoApp(App):
 
     @override
     def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
-        self._django_databases = DjangoDatabases(settings)
+        self._django_databases = DatabaseResolver(settings)
         return self._django_databases
 
     def _apply_config(self) -> None:

@@ -10,7 +10,7 @@ import django.db
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.django.dialects import Vendor
-from rowlock.store.connections.driver.borrowed import Borrowed
+from rowlock.store.driver.borrowed import Borrowed
 
 
 class BorrowedConnection(Borrowed):

@@ -26,11 +26,11 @@ from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database, StoreFunction
-from rowlock.store.connections.driver.interrupts import guard
 from rowlock.store.connections.engines import is_cut
 from rowlock.store.connections.installation import TRUSTED
 from rowlock.store.connections.pool import IDLE_BEFORE_CHECK, USED_AT
 from rowlock.store.dialects import DIALECTS, dialect_for
+from rowlock.store.driver.interrupts import guard
 from rowlock.store.driver_errors import translated
 from rowlock.store.qualify import qualifying
 

@@ -12,10 +12,10 @@ from typing_extensions import override
 
 from rowlock.django.session_watch import watch_of
 from rowlock.errors import UnsupportedDatabase
-from rowlock.store.connections.driver import sockets
 from rowlock.store.connections.engines import LOGGING_NAME
 from rowlock.store.connections.targets import Target
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S
+from rowlock.store.driver import sockets
 
 
 class Vendor:

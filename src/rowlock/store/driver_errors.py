@@ -28,8 +28,8 @@ from rowlock.errors import (
     RowlockError,
     TransactionConflict,
 )
-from rowlock.store.connections.driver.interrupts import is_system_error
 from rowlock.store.dialects.connector import listed
+from rowlock.store.driver.interrupts import is_system_error
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import driver_error, error_number
 

@@ -17,7 +17,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 
 from rowlock.store import schema
-from rowlock.store.connections.driver import connection_events
+from rowlock.store.driver import connection_events
 from rowlock.store.sql_context import SqlContext
 
 _TABLE = re.compile(

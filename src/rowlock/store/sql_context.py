@@ -17,12 +17,12 @@ from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.log import log
-from rowlock.store.connections.driver import direct
-from rowlock.store.connections.driver.interrupts import abort
-from rowlock.store.connections.driver.trust import Trust
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.connector import EngineRecipe
+from rowlock.store.driver import direct
+from rowlock.store.driver.interrupts import abort
+from rowlock.store.driver.trust import Trust
 from rowlock.store.types import JOINED, SYSTEM, Backlogs, Clock
 from rowlock.store.wakeups import NotifyThrottle
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Generic, Protocol, TypeVar
 
-from rowlock.store.connections.driver import sockets
+from rowlock.store.driver import sockets
 
 T = TypeVar("T")
 

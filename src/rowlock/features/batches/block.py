@@ -26,8 +26,8 @@ from rowlock.model.job import Call
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.caller import AMBIENT, Binding, async_connection, sync_connection
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.driver.interrupts import cancellable, guarding
 from rowlock.store.connections.operation import GET_CALLER, Operation, Step
+from rowlock.store.driver.interrupts import cancellable, guarding
 from rowlock.store.payload_schemas import save_for_enqueue
 from rowlock.store.sql_context import begin_writing
 

@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
-from rowlock.store.connections.driver.connection_events import listen
+from rowlock.store.driver.connection_events import listen
 from rowlock.store.qualify import qualifying
 from rowlock.store.sql_context import SqlContext
 

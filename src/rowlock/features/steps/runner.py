@@ -56,9 +56,9 @@ from rowlock.model.steps import (
 )
 from rowlock.model.stop import StopLevel
 from rowlock.model.validation import check_text, shown, with_stop
-from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.operation import Operation
+from rowlock.store.driver.interrupts import cancellable
 from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.attempts.side_writes import watching
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S

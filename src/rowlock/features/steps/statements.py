@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import DatabaseUnavailable, EnqueueBusy, StepFailed
 from rowlock.features.steps.journal import Journal
 from rowlock.store.connections import operation as operate
-from rowlock.store.connections.driver import sockets
 from rowlock.store.connections.operation import Operation
+from rowlock.store.driver import sockets
 from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.monitoring.outage import query_timeouts
 from rowlock.worker.timeouts import bounded

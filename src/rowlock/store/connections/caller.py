@@ -21,9 +21,9 @@ from rowlock.model.job import AsyncDriverConnection, DriverConnection
 from rowlock.store.connections import late_enqueues
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.operation import CHANGE, ENQUEUE, GET_CALLER, Operation, Step
 from rowlock.store.dialects.drivers import driver_of
+from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.driver_errors import inactive_transaction_error
 
 if TYPE_CHECKING:

@@ -24,13 +24,13 @@ from sqlalchemy.util import greenlet_spawn
 from rowlock.errors import MissingDriver, RowlockError, UnsupportedDatabase
 from rowlock.model.settings.url import masked
 from rowlock.store.connections import engines
-from rowlock.store.connections.driver.interrupts import abort, cancellable, interrupt_in
 from rowlock.store.connections.lines import MAX_LOCK_WAIT_MS, current_query
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import PoolerFound, PoolRules
 from rowlock.store.connections.sqlite_writer import Kind, WriterStopped, WriterThread
 from rowlock.store.connections.targets import Target, given_engines, url_of
 from rowlock.store.connections.worker_connections import WorkerConnections
+from rowlock.store.driver.interrupts import abort, cancellable, interrupt_in
 from rowlock.store.driver_errors import is_outage, translated, unavailable
 from rowlock.store.feature import StoreFeature
 from rowlock.store.process_lock import ProcessLock

@@ -25,13 +25,13 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool, NullPool, Pool, PoolProxiedCo
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.connections.bridge import BridgedConnection, bridged_dialect
-from rowlock.store.connections.driver import sockets
-from rowlock.store.connections.driver.direct import OWN
-from rowlock.store.connections.driver.interrupts import close_briefly, guard, interrupt_in
 from rowlock.store.connections.lines import MAX_LOCK_WAIT_MS
 from rowlock.store.connections.pool import PacedPool, PoolerFound, PoolRules
 from rowlock.store.connections.targets import Target, given_engines
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.driver import sockets
+from rowlock.store.driver.direct import OWN
+from rowlock.store.driver.interrupts import close_briefly, guard, interrupt_in
 from rowlock.store.driver_errors import connect_error, unavailable
 from rowlock.store.qualify import qualify_engine
 from rowlock.store.sql_context import SqlContext

@@ -13,9 +13,9 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.store.connections import engines
-from rowlock.store.connections.driver.interrupts import cancellable, dispose
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.pool import PoolRules
+from rowlock.store.driver.interrupts import cancellable, dispose
 from rowlock.store.driver_errors import translated
 
 if TYPE_CHECKING:

@@ -20,10 +20,10 @@ from sqlalchemy.orm import Session
 from rowlock.errors import TransactionMisuse
 from rowlock.model.outcomes import Outcome
 from rowlock.model.settlement import Settlement
-from rowlock.store.connections.driver.connection_events import listen
-from rowlock.store.connections.driver.sockets import shut
 from rowlock.store.dialects.connector import MARGIN_S
 from rowlock.store.dialects.session_state import SessionState
+from rowlock.store.driver.connection_events import listen
+from rowlock.store.driver.sockets import shut
 from rowlock.store.driver_errors import aborted_by_outage
 from rowlock.store.protocols import RecordSource
 from rowlock.store.qualify import set_verbatim

@@ -17,7 +17,7 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from rowlock.model.log import log
-from rowlock.store.connections.driver.connection_events import listen
+from rowlock.store.driver.connection_events import listen
 from rowlock.store.sql_context import SqlContext
 
 LOGGED = 10

@@ -9,7 +9,7 @@ from contextlib import suppress
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from rowlock.store.connections.driver.interrupts import dispose
+from rowlock.store.driver.interrupts import dispose
 
 
 class LoopEngine:

@@ -22,9 +22,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from rowlock.errors import DatabaseUnavailable, EncodeError, EnqueueBusy, TransactionConflict
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.driver.interrupts import cancellable, guarding
 from rowlock.store.connections.installation import is_same_installation, require
 from rowlock.store.connections.patience import may_keep_waiting, may_wait_for_lock
+from rowlock.store.driver.interrupts import cancellable, guarding
 from rowlock.store.driver_errors import inactive_transaction_error, not_migrated, where
 from rowlock.store.qualify import qualifying
 from rowlock.store.sql_context import begin_writing

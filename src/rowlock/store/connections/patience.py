@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Protocol
 
 from rowlock.model.stop import Stop
-from rowlock.store.connections.driver import sockets
+from rowlock.store.driver import sockets
 from rowlock.store.types import Claimed
 
 

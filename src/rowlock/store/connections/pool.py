@@ -20,11 +20,11 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rowlock.errors import DatabaseUnavailable, RowlockError
-from rowlock.store.connections.driver import sockets
-from rowlock.store.connections.driver.interrupts import close_briefly, interrupt_in
-from rowlock.store.connections.driver.trust import Trust
 from rowlock.store.connections.lines import current_query
 from rowlock.store.connections.patience import may_keep_waiting
+from rowlock.store.driver import sockets
+from rowlock.store.driver.interrupts import close_briefly, interrupt_in
+from rowlock.store.driver.trust import Trust
 from rowlock.store.driver_errors import connect_error, pool_is_full
 from rowlock.store.sql_context import SqlContext
 

@@ -11,10 +11,10 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.lines import Query, Turns
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import TAKEN_AT, USED_AT, PacedPool
+from rowlock.store.driver.interrupts import cancellable
 
 T = TypeVar("T")
 MIN_WAIT_S = 0.05

@@ -20,13 +20,13 @@ from sqlalchemy import ColumnElement, Executable, literal, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.connector import ConnectorHooks
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.errors import ErrorsHooks
 from rowlock.store.dialects.time_columns import TimeColumns
+from rowlock.store.driver import direct
 from rowlock.store.types import (
     LIMITED,
     READY,

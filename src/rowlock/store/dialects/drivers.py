@@ -16,9 +16,9 @@ from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from rowlock.errors import ConnectionTypeError
-from rowlock.store.connections.driver import sockets
-from rowlock.store.connections.driver.borrowed import Borrowed
-from rowlock.store.connections.driver.interrupts import GRACE_S
+from rowlock.store.driver import sockets
+from rowlock.store.driver.borrowed import Borrowed
+from rowlock.store.driver.interrupts import GRACE_S
 
 Rows = tuple[Any, Iterable[Any], int, Any]
 """A cursor's `description`, rows, `rowcount` and `lastrowid`."""

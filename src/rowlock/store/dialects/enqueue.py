@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.connections.driver.borrowed import Borrowed
+from rowlock.store.driver.borrowed import Borrowed
 from rowlock.store.types import (
     HOLDS_KEY,
     DialectContext,

@@ -19,8 +19,8 @@ from rowlock.model.batched import batched
 from rowlock.model.durations import MAX_DELAY, about, whole_ms
 from rowlock.model.validation import check_int
 from rowlock.store import schema
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.driver import direct
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import cached_text

@@ -11,8 +11,8 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy.engine import Connection
 
-from rowlock.store.connections.driver.borrowed import Borrowed
 from rowlock.store.dialects.base import fetch
+from rowlock.store.driver.borrowed import Borrowed
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 

@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
-from rowlock.store.connections.driver import direct
+from rowlock.store.driver import direct
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty

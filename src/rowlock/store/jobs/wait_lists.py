@@ -22,9 +22,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.store import schema
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
+from rowlock.store.driver import direct
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.capacity import NEVER, Capacity
 from rowlock.store.row_format import RowFormat

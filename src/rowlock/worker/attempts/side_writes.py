@@ -28,9 +28,9 @@ from sqlalchemy.orm.attributes import instance_state
 
 from rowlock.errors import TransactionMisuse
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.driver.connection_events import listen
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.installation import leads_to
+from rowlock.store.driver.connection_events import listen
 from rowlock.worker.attempts.stray_tasks import TaskOwner, current
 
 _WRITE = re.compile(

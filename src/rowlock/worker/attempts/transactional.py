@@ -19,11 +19,11 @@ from typing import Protocol
 from rowlock.errors import MissingDriver
 from rowlock.model.settlement import Cancelled, End, Interrupted, Raised, Returned, Settlement, is_outcome
 from rowlock.model.stop import StopLevel
-from rowlock.store.connections.driver import sockets
-from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.driver import sockets
+from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points

@@ -15,7 +15,7 @@ from rowlock.features.queue_tables.lock_sessions.connections import LockConnecti
 from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.driver.trust import Trust
+from rowlock.store.driver.trust import Trust
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import ServiceHealth

@@ -14,8 +14,8 @@ from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
 from rowlock.store.connections import engines
-from rowlock.store.connections.driver.interrupts import cancellable, close_briefly
 from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.driver.interrupts import cancellable, close_briefly
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.threads import ThreadCall, Threads

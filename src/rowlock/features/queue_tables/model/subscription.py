@@ -36,7 +36,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import names_around, plain_type, require_function
 from rowlock.model.source_location import Site, local_names, site_of, site_of_function
 from rowlock.model.validation import Options, check_int, check_span
-from rowlock.store.connections.driver.interrupts import cancellable, guarding
+from rowlock.store.driver.interrupts import cancellable, guarding
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session

@@ -21,10 +21,10 @@ from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.log import log
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.store.connections import engines
-from rowlock.store.connections.driver.interrupts import cancellable
 from rowlock.store.connections.engines import is_cut
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext

@@ -16,11 +16,11 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.mysql import queries as sql
+from rowlock.store.driver import direct
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
     READY,

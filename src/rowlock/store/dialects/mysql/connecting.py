@@ -20,9 +20,9 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store.connections.driver import sockets
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
+from rowlock.store.driver import sockets
 
 CLIENT_SSL = 2048
 """The protocol's capability flag for TLS."""

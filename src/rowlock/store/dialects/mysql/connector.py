@@ -11,11 +11,11 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 
 from rowlock.errors import UnsupportedDatabase
-from rowlock.store.connections.driver.direct import OWN
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.mysql import connecting, server
 from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
+from rowlock.store.driver.direct import OWN
 from rowlock.store.types import DialectContext
 
 _LIMITED = "rowlock_limited"

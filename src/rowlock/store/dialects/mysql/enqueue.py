@@ -13,13 +13,13 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.model.batched import batched
-from rowlock.store.connections.driver import direct
-from rowlock.store.connections.driver.interrupts import interrupt_in
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
+from rowlock.store.driver import direct
+from rowlock.store.driver.interrupts import interrupt_in
 from rowlock.store.types import DialectContext, Found, Inserted, KeyedJob, NewJob
 
 MAX_VALUES = 500

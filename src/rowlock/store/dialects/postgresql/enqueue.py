@@ -8,13 +8,13 @@ from typing import Any, ClassVar
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
 
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import DialectPart, fetch
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.catalog import installation_id
 from rowlock.store.dialects.postgresql.key_locks import NEEDS_SAVEPOINT, KeyLocks, insert_within
 from rowlock.store.dialects.postgresql.notifications import channel_of
+from rowlock.store.driver import direct
 from rowlock.store.types import (
     DialectContext,
     Found,

@@ -10,7 +10,6 @@ from typing import Any, ClassVar
 from sqlalchemy import ColumnElement, Text, literal_column
 from sqlalchemy.engine import Connection
 
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.sqlite import queries as sql
@@ -20,6 +19,7 @@ from rowlock.store.dialects.sqlite.enqueue import SQLiteEnqueue
 from rowlock.store.dialects.sqlite.errors import SQLiteErrors
 from rowlock.store.dialects.sqlite.file import DataVersion
 from rowlock.store.dialects.time_columns import SQLiteTimeColumns, TimeColumns
+from rowlock.store.driver import direct
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
     PARAMETERS,

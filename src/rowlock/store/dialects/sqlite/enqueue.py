@@ -9,9 +9,9 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.store.connections.driver import direct
 from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.sqlite import queries as sql
+from rowlock.store.driver import direct
 from rowlock.store.types import (
     HOLDS_KEY,
     DialectContext,

@@ -20,7 +20,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from rowlock.store.connections.driver import direct, sockets
+from rowlock.store.driver import direct, sockets
 
 T = TypeVar("T")
 GRACE_S = 1.0

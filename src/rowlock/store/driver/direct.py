@@ -18,7 +18,7 @@ from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.exc import DBAPIError, InternalError, NotSupportedError
 from sqlalchemy.util import await_only
 
-from rowlock.store.connections.driver import connection_events
+from rowlock.store.driver import connection_events
 
 OWN = "rowlock_own"
 """The execution option that marks the engines whose connections only Rowlock uses."""

@@ -17,7 +17,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import Databases
 
 
-class DjangoDatabases(Databases):
+class DatabaseResolver(Databases):
     """The one database of a Django project, under the name "default"."""
 
     def __init__(self, settings: Settings) -> None:
