@@ -22,7 +22,7 @@ jobs:
     # Debian 12 has the versions of PostgreSQL, MariaDB and SQLite that the README names.
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size=4g # tests kill process trees, and keep throw-away servers in /dev/shm
+      options: --init --shm-size=6g # tests kill process trees, and keep throw-away servers in /dev/shm
     # On two cores, `rest` takes about 15 minutes. Installing the packages, MySQL and .venv takes a few more.
     timeout-minutes: 30
     strategy:

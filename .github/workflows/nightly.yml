@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size=4g --privileged # a few kill tests and chaos faults create namespaces and mounts
+      options: --init --shm-size=6g --privileged # a few kill tests and chaos faults create namespaces and mounts
     timeout-minutes: 180
     strategy:
       fail-fast: false
@@ -37,10 +37,8 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size=4g
+      options: --init --shm-size=6g
     timeout-minutes: 45
-    # A pre-release that breaks Rowlock fails the nightly run, but doesn't hold up a release.
-    continue-on-error: ${{ (matrix.leg == 'sqlalchemy' || matrix.leg == 'celery') && github.ref_type == 'tag' }}
     strategy:
       fail-fast: false
       matrix:
@@ -72,7 +70,7 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: python:3.11-bookworm
-      options: --init --shm-size=4g
+      options: --init --shm-size=6g
     timeout-minutes: 45
     services:
       coordinator: &citus

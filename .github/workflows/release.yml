@@ -13,6 +13,7 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  # `publish` doesn't need this, because some of its jobs take unpinned dependencies. The reviewer of `pypi` reads its result.
   nightly:
     uses: ./.github/workflows/nightly.yml
 
@@ -33,7 +34,7 @@ jobs:
 
   # A job of its own, so that no build or test code runs with the right to publish.
   publish:
-    needs: [test, nightly, build]
+    needs: [test, build]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: pypi

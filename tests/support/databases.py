@@ -81,6 +81,10 @@ class Database:
         """Terminate the database's sessions, and wait until they are gone."""
         raise NotImplementedError
 
+    def reset_sessions(self) -> None:
+        """Terminate the database's sessions, and undo the defaults that a test has set for new ones."""
+        self.disconnect()
+
     def clear(self) -> None:
         """Terminate the database's sessions and release it."""
 
@@ -152,16 +156,17 @@ class PostgreSQL(Database):
         return rows[0][0]
 
     def disconnect(self) -> None:
-        """Also reset the defaults that the test has set for new sessions."""
-        name = self.parsed.database
         terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :name"
-        wait_until(lambda: not self.server.run(terminate, name=name))
-        self.server.run(f"ALTER DATABASE {name} RESET ALL")
+        wait_until(lambda: not self.server.run(terminate, name=self.parsed.database))
+
+    def reset_sessions(self) -> None:
+        self.disconnect()
+        self.server.run(f"ALTER DATABASE {self.parsed.database} RESET ALL")
 
     def clear(self) -> None:
         name = self.parsed.database
         assert name
-        self.disconnect()
+        self.reset_sessions()
         engine = sa.create_engine(self.sync_url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
         with engine.connect() as connection:
             query = r"SELECT nspname FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'"

@@ -30,6 +30,7 @@ from support.waiting import wait_until
 
 CACHE = Path(__file__).parents[2] / ".cache"
 BINARIES = {"postgresql": "ROWLOCK_TEST_POSTGRES", "mysql": "ROWLOCK_TEST_MYSQLD"}
+RAM_DISK_GIB = 4
 
 
 class CannotStart(Exception):
@@ -44,7 +45,8 @@ def free_port() -> int:
 
 def scratch() -> str:
     """A RAM disk if there is one with room. The path is short, because a socket's has at most 100 characters."""
-    return "/dev/shm" if os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 4 * 2**30 else "/tmp"
+    has_room = os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > RAM_DISK_GIB * 2**30
+    return "/dev/shm" if has_room else "/tmp"
 
 
 class OwnServer:

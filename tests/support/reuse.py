@@ -59,7 +59,7 @@ class Reusable:
 
     def reset(self) -> bool:
         """Undo what a test did. Return False if that isn't possible."""
-        self.database.disconnect()
+        self.database.reset_sessions()
         with self.database.connect() as conn:
             found = self.database.table_names(conn)
             if not found >= self.tables:

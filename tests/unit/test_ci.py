@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from chaos.causes import Excused
-from support import suites
+from support import own, suites
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = sorted({path.parent.name for path in (ROOT / "tests").glob("*/test_*.py")})
@@ -85,6 +85,11 @@ def test_the_workflows_run_every_suite_and_every_version() -> None:
     assert sorted(itertools.chain(*on_github)) == sorted(parts)
     legs = listed(".github/workflows/nightly.yml", r"^ {10}- (\S+)")
     assert legs == listed(".ci/matrix", r'^all="(.*)"') | {"sqlalchemy", "celery"}
+
+
+def test_the_workflows_leave_room_for_the_ram_disk() -> None:
+    for name in ("ci", "nightly"):
+        assert min(map(int, listed(f".github/workflows/{name}.yml", r"--shm-size=(\d+)g"))) > own.RAM_DISK_GIB
 
 
 def test_main_runs_the_first_variant_of_each_claim_form_and_handler_kind() -> None:
