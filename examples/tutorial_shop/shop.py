@@ -8,7 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from rowlock import App, Context, Signal
 
 URL = os.environ.get("DATABASE_URL", "sqlite:///shop.db")
-app = App(URL, max_attempts=3, timeout="30s")
+app = App(URL, max_attempts=3, timeout="30s", errors="full")
 
 
 class Base(DeclarativeBase): ...

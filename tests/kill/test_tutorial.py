@@ -36,9 +36,9 @@ class Newcomer:
         kept = {
             name: value
             for name, value in os.environ.items()
-            if name not in ("PYTHONPATH", "VIRTUAL_ENV", "DATABASE_URL")
+            if name not in ("PYTHONPATH", "PYTHONUNBUFFERED", "VIRTUAL_ENV", "DATABASE_URL")
         }
-        self.env = {**kept, "PATH": path, "PYTHONUNBUFFERED": "1"}
+        self.env = {**kept, "PATH": path}
         self.blocks = [block for page in read for block in pages.blocks(page.read_text(encoding="utf-8"))]
         self.log = folder / "worker.log"
         self.log.touch()

@@ -24,7 +24,6 @@ MAY_SLEEP = (
     "tests/support/effects.py",
     "tests/support/django_project/shop/tasks.py",  # the handlers of a kill test
     "tests/support/schedulers.py",
-    "tests/support/pictures.py",  # the bars of steps need a length
     "tests/unit/test_poller.py",  # on a simulated clock
 )
 

@@ -86,6 +86,12 @@ def test_each_command_explains_itself_with_an_example(cli: Cli, command: list[st
     assert f"rowlock {' '.join(command)}" in told.out
 
 
+def test_the_verb_of_other_queues_points_to_run(cli: Cli) -> None:
+    told = cli("worker", "news:app")
+    assert (told.code, "'run'" in told.err) == (2, True)
+    assert "'run'" not in cli("jobs", "worker").err
+
+
 def test_python_m_rowlock_is_the_same_command() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "rowlock", "--version"], capture_output=True, text=True, timeout=60, check=True

@@ -215,6 +215,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
         ({"backoff": [5]}, "backoff is of type list"),
         ({"dedupe": 5}, "there is no option dedupe .did you mean dedupe_for"),
         ({"qeue": "q"}, "did you mean queue"),
+        ({"retries": 3}, "did you mean max_attempts"),
         ({"accepts": OldPublish}, "`accepts` is the class OldPublish"),
         ({"accepts": (OldPublish,)}, "`accepts` has the class OldPublish in it"),
         ({"accepts": ((OldPublish, 5),)}, "`accepts` has 5 as an upgrade"),

@@ -7,11 +7,11 @@ import re
 import shutil
 import signal
 import socket
-import sqlite3
 import ssl
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from select import select
 from tempfile import TemporaryDirectory
@@ -22,6 +22,8 @@ import httpx2
 import pytest
 import trustme
 
+from rowlock import App
+from rowlock.store.history import QUARTER, Period, history
 from support.crawler import Target, crawl, targets_in
 from support.waiting import BOUND, wait_until
 from support.zygote import Forked, run_python
@@ -157,24 +159,32 @@ def test_a_short_password_fails_early(tmp_path: Path, verb: str) -> None:  # con
     assert "web.password has 5 characters" in done.stdout + done.stderr
 
 
-def test_the_demo_has_traffic_and_failures_until_ctrl_c(tmp_path: Path) -> None:  # contract: D1
-    with command(tmp_path, "demo", "--web", "--output", "out") as (process, url):
-        with closing(sqlite3.connect(tmp_path / "out" / "demo-shop.db", timeout=BOUND)) as db:
-            states = {("succeeded",), ("running",), ("pending",), ("dead",), ("blocked",)}
-            wait_until(lambda: set(db.execute("SELECT state FROM rowlock_job")) == states, 60)
-            wait_until(lambda: db.execute("SELECT 1 FROM rowlock_job WHERE key = 'invoice:4761'").fetchall())
-            sagas = "SELECT state, compensation FROM rowlock_job WHERE job = 'shop.fulfil' ORDER BY id"
-            wait_until(lambda: db.execute(sagas).fetchall() == [("pending", "outstanding"), ("dead", "done")], 60)
-            with httpx2.Client(follow_redirects=True, timeout=BOUND, trust_env=False) as visitor:
-                [[id]] = db.execute("SELECT min(id) FROM rowlock_job WHERE job = 'shop.fulfil'")
-                page = f"{str(visitor.get(url).url).rstrip('/')}/jobs/{id}"
-                visitor.post(
-                    page, data={"token": visitor.cookies["rowlock_token"], "signal": "approval", "value": "true"}
-                )
-            wait_until(lambda: db.execute(sagas).fetchall()[0] == ("succeeded", None), 60)
-        overview = httpx2.get(url, follow_redirects=True, timeout=BOUND, trust_env=False).text
-        assert "mial" in overview
-        assert "demo/shop.py:" in overview  # where an error was raised
+def test_the_demo_has_a_history_and_problems_that_a_replay_solves(tmp_path: Path) -> None:  # contract: D1
+    began = datetime.now(UTC)
+    with (
+        command(tmp_path, "demo", "--web", "--output", "out") as (process, url),
+        closing(App(f"sqlite:///{tmp_path}/out/sample-shop.db")) as app,
+        httpx2.Client(follow_redirects=True, timeout=BOUND, trust_env=False) as visitor,
+    ):
+        overview = visitor.get(url)
+        assert "demo/shop.py:" in overview.text  # where an error was raised
+        assert {problem.kind for problem in app.status().problems} == {"dead", "outstanding_compensation"}
+        *day, _current = app.databases["default"].run(history, Period(96, QUARTER)).values()
+        assert all(each.succeeded for each in day)
+        waiting = app.jobs.list(state="waiting").items
+        assert len({[*app.steps.get(job.id).steps][-1].name for job in waiting}) >= 4
+
+        def post(path: str, **fields: object) -> None:
+            visitor.post(overview.url.join(path), data={"token": visitor.cookies["rowlock_token"], **fields})
+
+        dead = [job.id for job in app.jobs.list(state="dead").items]
+        for id in dead:
+            post("change", action="replay", id=id)
+        wait_until(lambda: {app.jobs.get(id).state for id in dead} == {"succeeded"}, 60)
+        order = next(job.id for job in waiting if job.job == "shop.fulfil")
+        post(f"jobs/{order}", signal="approval", value="false")
+        wait_until(lambda: app.jobs.get(order).is_compensating, 60)
+        wait_until(lambda: app.jobs.list(job="shop.send_invoice").items[0].created_at > began, 60)  # live orders
         process.send_signal(signal.SIGINT)
         assert process.wait(BOUND) == 0
     assert "Traceback" not in (tmp_path / "output").read_text()

@@ -40,7 +40,7 @@ def demo(input: Input = None, output: Output = None, keep: Keep = False, web: We
     are due, are tried again when a source fails, and go on when a worker dies. It takes about ten seconds. At the end
     it prints a summary, read from the tables. The exit code is 1 if anything in it is wrong.
 
-    With --web, it runs a shop with continuous traffic and failures to explore, and prints the dashboard's address.
+    With --web, it runs a shop with a day of sample history and live orders, and prints the dashboard's address.
 
     \b
     Examples:

@@ -40,6 +40,11 @@ class _Group(TyperGroup):
     def get_params(self, ctx: Any) -> list[Any]:
         return _plain_flags(super().get_params(ctx))
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] == "worker" and ctx.parent is None and not ctx.resilient_parsing:  # Typer would suggest `workers`
+            ctx.fail("No such command 'worker'. Use 'run' to start a worker, or 'workers' to list them.")
+        return super().resolve_command(ctx, args)
+
 
 def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
     tree = typer.Typer(

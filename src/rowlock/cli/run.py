@@ -145,7 +145,9 @@ def run(
         raise typer.Exit(supervisor.run())
     from rowlock.cli.attempt_log import AttemptLog
     from rowlock.worker.process import serve
+    from rowlock.worker.this_process import flush_each_line
 
+    flush_each_line()
     loaded_app = application(app)
     logs.set_up(log_format)
     if concurrency is not None:

@@ -16,17 +16,7 @@ OWN = Path(__file__).parent / "articles"
 """The articles that ship with the package."""
 FEWEST = 3
 """The demo needs three articles: one that fails, one whose worker is killed, and one with an embargo."""
-LEFTOVERS = {
-    "newsroom.db",
-    "newsroom.db-wal",
-    "newsroom.db-shm",
-    "worker-a.log",
-    "worker-b.log",
-    "pages",
-    "demo-shop.db",
-    "demo-shop.db-wal",
-    "demo-shop.db-shm",
-}
+LEFTOVERS = ("newsroom.db", "sample-shop.db", "worker-a.log", "worker-b.log", "pages")
 
 
 def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> int:
@@ -61,7 +51,7 @@ def show_dashboard(output: Path | None, *, keep: bool = False) -> None:
     with _home(output, keep=keep) as home, suppress(KeyboardInterrupt):
         live.run(home, screen)
     if output is not None or keep:
-        screen.text(f"\nThe tables: {home / 'demo-shop.db'}")
+        screen.text(f"\nThe tables: {home / 'sample-shop.db'}")
 
 
 def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:
@@ -104,7 +94,7 @@ def _emptied(home: Path) -> None:
         raise DemoError(f"--output {home} is not a directory. Pass a new or empty directory.")
     home.mkdir(parents=True, exist_ok=True)
     there = {path.name for path in home.iterdir()}
-    if others := sorted(there - LEFTOVERS):
+    if others := sorted(name for name in there if name.removesuffix("-wal").removesuffix("-shm") not in LEFTOVERS):
         raise DemoError(f"--output {home} has other files in it, such as {others[0]}. Pass a new or empty directory.")
     for name in there:
         path = home / name

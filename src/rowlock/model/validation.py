@@ -68,6 +68,8 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     An unqualified name also matches: `nightly` suggests `shop.jobs.nightly`.
     """
     words = list(known)
+    if name in ("retries", "max_retries", "max_tries", "retry") and "max_attempts" in words:  # as in other libraries
+        name = "max_attempts"
     near = [word for word in words if word.endswith(f".{name}")] or difflib.get_close_matches(name, words, n=1)
     return f" (did you mean {near[0]}?)" if near else ""
 

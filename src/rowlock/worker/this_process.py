@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import secrets
 import socket
@@ -70,3 +71,9 @@ def memory_mb() -> float:
     except OSError:  # no file descriptor is free at the moment
         return 0.0
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def flush_each_line() -> None:
+    """Make `print` reach a pipe or a file at once. Otherwise it is late, and lost if the process is killed."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)

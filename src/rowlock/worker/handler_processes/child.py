@@ -56,9 +56,7 @@ def main(number: int) -> None:
     """Handle the worker's requests on this socket until the worker disconnects."""
     worker = socket.socket(fileno=number)
     this_process.mark_handler_process()
-    printed: Any = sys.stdout
-    with suppress(AttributeError):  # don't lose buffered output if the process is killed
-        printed.reconfigure(line_buffering=True)
+    this_process.flush_each_line()
     # Subprocesses must not inherit the socket, or the worker wouldn't notice this process dying.
     worker.set_inheritable(False)
     forbid(number)
