@@ -28,12 +28,11 @@ Output = Annotated[
         help="Where to keep the database and the pages. The default is a temporary directory.",
     ),
 ]
-Keep = Annotated[bool, typer.Option("--keep", help="Keep the temporary directory.")]
 Web = Annotated[bool, typer.Option("--web", help="Serve a live dashboard instead, until Ctrl-C. Needs the web extra.")]
 
 
 @exit_on_error
-def demo(input: Input = None, output: Output = None, keep: Keep = False, web: Web = False) -> None:
+def demo(input: Input = None, output: Output = None, web: Web = False) -> None:
     """Run a newsroom on one SQLite file, with two workers. One of them is killed in the middle of a job.
 
     Each article is written in one transaction with the job that publishes it. Jobs render articles to HTML when they
@@ -54,9 +53,9 @@ def demo(input: Input = None, output: Output = None, keep: Keep = False, web: We
     if web and input:
         raise CommandError("--web and --input can't be combined. Leave out --input.")
     if web:
-        show_dashboard(output, keep=keep)
+        show_dashboard(output)
         return
-    raise typer.Exit(show(list(input or []), output, keep=keep))
+    raise typer.Exit(show(list(input or []), output))
 
 
 def _end(_number: int, _frame: object) -> None:

@@ -19,16 +19,16 @@ FEWEST = 3
 LEFTOVERS = ("newsroom.db", "sample-shop.db", "worker-a.log", "worker-b.log", "pages")
 
 
-def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> int:
+def show(inputs: Sequence[Path], output: Path | None) -> int:
     """Run the demo. Return 0, or 1 if one of its final checks fails.
 
     `inputs` are folders and files of Markdown. If there are none, the demo takes its own articles. The database, the
-    pages and the logs stay in `output`. Without it they are in a temporary directory, which is deleted unless `keep` is
-    True. Raises DemoError.
+    pages and the logs stay in `output`. Without it they are in a temporary directory, which is deleted.
+    Raises DemoError.
     """
     read, notes = _read(inputs)
     screen = Screen()
-    with _home(output, keep=keep) as home:
+    with _home(output) as home:
         screen.title("Rowlock's newsroom", f"{len(read)} articles, two workers, one SQLite file")
         for note in notes:
             screen.text(f"         {note}")
@@ -36,21 +36,21 @@ def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> 
         from rowlock.demo.play import Play
 
         held = Play(home, screen).run(read)
-    if output is not None or keep:
+    if output is not None:
         screen.text(f"\nThe pages: {home / 'pages' / 'index.html'}\nThe tables: {home / 'newsroom.db'}")
     return 0 if held else 1
 
 
-def show_dashboard(output: Path | None, *, keep: bool = False) -> None:
+def show_dashboard(output: Path | None) -> None:
     """Serve the dashboard of a live shop until Ctrl-C. The arguments are those of `show`. Raises StartRefused."""
     from rowlock.demo import live
     from rowlock.web.serve import require_web_extra
 
     require_web_extra()
     screen = Screen()
-    with _home(output, keep=keep) as home, suppress(KeyboardInterrupt):
+    with _home(output) as home, suppress(KeyboardInterrupt):
         live.run(home, screen)
-    if output is not None or keep:
+    if output is not None:
         screen.text(f"\nThe tables: {home / 'sample-shop.db'}")
 
 
@@ -71,7 +71,7 @@ def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:
 
 
 @contextmanager
-def _home(output: Path | None, *, keep: bool) -> Generator[Path]:
+def _home(output: Path | None) -> Generator[Path]:
     """Create the demo's directory, with an empty `pages` in it. Nothing is deleted but what an earlier demo left."""
     if output is None:
         home = Path(tempfile.mkdtemp(prefix="rowlock-demo-"))
@@ -79,13 +79,14 @@ def _home(output: Path | None, *, keep: bool) -> Generator[Path]:
         home = output.absolute()
         _emptied(home)
     (home / "pages").mkdir()
+    keep = output is not None
     try:
         yield home
     except Exception:
-        keep = keep or (output is None and any(home.glob("worker-*.log")))  # the logs say what happened
+        keep = keep or any(home.glob("worker-*.log"))  # the logs say what happened
         raise
     finally:
-        if output is None and not keep:
+        if not keep:
             shutil.rmtree(home, ignore_errors=True)
 
 

@@ -16,8 +16,8 @@ from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp
 
 DAY = timedelta(days=1)
-OUTAGE = range(15, 45)
-"""How many minutes ago the carrier was down."""
+OUTAGE = range(32, 53)
+"""How many minutes ago the carrier was down. After half an hour, the overview no longer reports its failure rate."""
 orders = count(4700)
 
 
@@ -49,18 +49,18 @@ def _run_jobs(app: App, day: TestApp) -> None:
         shop.onboard.enqueue_many(islice(orders, 3))
         large += [shop.fulfil.using(key=f"order:{n}").enqueue(n).id for n in islice(orders, 2)]
         day.drain()
-    run_at(44)
+    run_at(52)
     shop.fulfil.signal(shop.approval, True, id=large[0])  # its last step will fail
     for order in islice(orders, 7):
         shop.place_order(order)
-    for minutes_ago in (43, 37, 31, 25):
+    for minutes_ago in (51, 45, 39, 33, 2):
         run_at(minutes_ago)
     app.jobs.cancel(large[1], by="ada")
     for id in large[2:4]:
         shop.fulfil.signal(shop.approval, True, id=id)
     run_at(1)
     with app.batch(then=shop.publish_catalog) as batch:
-        shop.resize_photo.enqueue_many(range(120), batch=batch)
+        shop.resize_photo.enqueue_many(range(48), batch=batch)
 
 
 def _fill_charts(conn: Connection, db: SqlContext) -> None:
@@ -69,7 +69,7 @@ def _fill_charts(conn: Connection, db: SqlContext) -> None:
     with db.transaction(conn):
         while at < now:
             minutes = 15 if now - at > 5 * QUARTER else 1  # the charts show the last hour by the minute
-            placed = round((42 + 20 * sin(tau * ((at - now) / DAY + 0.35))) * shop.random.uniform(0.9, 1.1))
+            placed = round((40 + 18 * sin(tau * ((at - now) / DAY + 0.35))) * shop.random.uniform(0.9, 1.1))
             failed = round(placed * shop.random.uniform(0.4, 0.7)) if (now - at) // MINUTE in OUTAGE else 0
             counters = {
                 ("mail", "shop.send_invoice"): _counters(placed, 0, 0.2, minutes),
