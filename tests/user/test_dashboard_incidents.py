@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Access, App, Dead, SafeError
+from rowlock import Access, App, Context, Dead, SafeError
 from rowlock.store import schema
 from support.browser import browser, served
 from support.waiting import wait_until
@@ -115,6 +115,25 @@ def test_a_partner_is_down(deploy: Deploy, ann: Operator) -> None:  # contract: 
         ann.clicks("Run 12 jobs now", "button")
         wait_for(app, "succeeded", 12)
     ann.sees_no_problem()
+
+
+def test_a_step_name_is_not_broken_into_lines(deploy: Deploy, ann: Operator) -> None:  # contract: D1
+    app = deploy()
+
+    @app.job
+    def restock() -> None: ...
+
+    @app.job
+    def fulfil(ctx: Context) -> None:
+        ctx.add_compensation("restock", restock.prepare())
+        ctx.sleep("packing", "1h")
+
+    job = fulfil.enqueue()
+    app.run_burst()
+    ann.opens(app)
+    ann.page.goto(f"{ann.page.url}jobs/{job.id}")
+    heights = {name.bounding_box()["height"] for name in ann.page.locator(".attempt strong").all()}
+    assert len(heights) == 1
 
 
 def test_a_queue_name_has_a_typo(deploy: Deploy, ann: Operator) -> None:  # contract: D1, O8
