@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import io
 import os
 import secrets
 import socket
 import sys
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 VARIABLE = "ROWLOCK_PROCESS_ID"
 _is_handler_process = False
@@ -75,5 +76,6 @@ def memory_mb() -> float:
 
 def flush_each_line() -> None:
     """Make `print` reach a pipe or a file at once. Otherwise it is late, and lost if the process is killed."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)
+    printed: Any = sys.stdout
+    with suppress(AttributeError):  # the program may have replaced it
+        printed.reconfigure(line_buffering=True)
