@@ -28,19 +28,18 @@ Output = Annotated[
         help="Where to keep the database and the pages. The default is a temporary directory.",
     ),
 ]
-Keep = Annotated[bool, typer.Option("--keep", help="Keep the temporary directory.")]
 Web = Annotated[bool, typer.Option("--web", help="Serve a live dashboard instead, until Ctrl-C. Needs the web extra.")]
 
 
 @exit_on_error
-def demo(input: Input = None, output: Output = None, keep: Keep = False, web: Web = False) -> None:
+def demo(input: Input = None, output: Output = None, web: Web = False) -> None:
     """Run a newsroom on one SQLite file, with two workers. One of them is killed in the middle of a job.
 
     Each article is written in one transaction with the job that publishes it. Jobs render articles to HTML when they
     are due, are tried again when a source fails, and go on when a worker dies. It takes about ten seconds. At the end
     it prints a summary, read from the tables. The exit code is 1 if anything in it is wrong.
 
-    With --web, it runs a shop with continuous traffic and failures to explore, and prints the dashboard's address.
+    With --web, it runs a shop with a day of sample history and live orders, and prints the dashboard's address.
 
     \b
     Examples:
@@ -54,9 +53,9 @@ def demo(input: Input = None, output: Output = None, keep: Keep = False, web: We
     if web and input:
         raise CommandError("--web and --input can't be combined. Leave out --input.")
     if web:
-        show_dashboard(output, keep=keep)
+        show_dashboard(output)
         return
-    raise typer.Exit(show(list(input or []), output, keep=keep))
+    raise typer.Exit(show(list(input or []), output))
 
 
 def _end(_number: int, _frame: object) -> None:

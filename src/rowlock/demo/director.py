@@ -16,29 +16,19 @@ OWN = Path(__file__).parent / "articles"
 """The articles that ship with the package."""
 FEWEST = 3
 """The demo needs three articles: one that fails, one whose worker is killed, and one with an embargo."""
-LEFTOVERS = {
-    "newsroom.db",
-    "newsroom.db-wal",
-    "newsroom.db-shm",
-    "worker-a.log",
-    "worker-b.log",
-    "pages",
-    "demo-shop.db",
-    "demo-shop.db-wal",
-    "demo-shop.db-shm",
-}
+LEFTOVERS = ("newsroom.db", "sample-shop.db", "worker-a.log", "worker-b.log", "pages")
 
 
-def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> int:
+def show(inputs: Sequence[Path], output: Path | None) -> int:
     """Run the demo. Return 0, or 1 if one of its final checks fails.
 
     `inputs` are folders and files of Markdown. If there are none, the demo takes its own articles. The database, the
-    pages and the logs stay in `output`. Without it they are in a temporary directory, which is deleted unless `keep` is
-    True. Raises DemoError.
+    pages and the logs stay in `output`. Without it they are in a temporary directory, which is deleted.
+    Raises DemoError.
     """
     read, notes = _read(inputs)
     screen = Screen()
-    with _home(output, keep=keep) as home:
+    with _home(output) as home:
         screen.title("Rowlock's newsroom", f"{len(read)} articles, two workers, one SQLite file")
         for note in notes:
             screen.text(f"         {note}")
@@ -46,22 +36,22 @@ def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> 
         from rowlock.demo.play import Play
 
         held = Play(home, screen).run(read)
-    if output is not None or keep:
+    if output is not None:
         screen.text(f"\nThe pages: {home / 'pages' / 'index.html'}\nThe tables: {home / 'newsroom.db'}")
     return 0 if held else 1
 
 
-def show_dashboard(output: Path | None, *, keep: bool = False) -> None:
+def show_dashboard(output: Path | None) -> None:
     """Serve the dashboard of a live shop until Ctrl-C. The arguments are those of `show`. Raises StartRefused."""
     from rowlock.demo import live
     from rowlock.web.serve import require_web_extra
 
     require_web_extra()
     screen = Screen()
-    with _home(output, keep=keep) as home, suppress(KeyboardInterrupt):
+    with _home(output) as home, suppress(KeyboardInterrupt):
         live.run(home, screen)
-    if output is not None or keep:
-        screen.text(f"\nThe tables: {home / 'demo-shop.db'}")
+    if output is not None:
+        screen.text(f"\nThe tables: {home / 'sample-shop.db'}")
 
 
 def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:
@@ -81,7 +71,7 @@ def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:
 
 
 @contextmanager
-def _home(output: Path | None, *, keep: bool) -> Generator[Path]:
+def _home(output: Path | None) -> Generator[Path]:
     """Create the demo's directory, with an empty `pages` in it. Nothing is deleted but what an earlier demo left."""
     if output is None:
         home = Path(tempfile.mkdtemp(prefix="rowlock-demo-"))
@@ -89,13 +79,14 @@ def _home(output: Path | None, *, keep: bool) -> Generator[Path]:
         home = output.absolute()
         _emptied(home)
     (home / "pages").mkdir()
+    keep = output is not None
     try:
         yield home
     except Exception:
-        keep = keep or (output is None and any(home.glob("worker-*.log")))  # the logs say what happened
+        keep = keep or any(home.glob("worker-*.log"))  # the logs say what happened
         raise
     finally:
-        if output is None and not keep:
+        if not keep:
             shutil.rmtree(home, ignore_errors=True)
 
 
@@ -104,7 +95,7 @@ def _emptied(home: Path) -> None:
         raise DemoError(f"--output {home} is not a directory. Pass a new or empty directory.")
     home.mkdir(parents=True, exist_ok=True)
     there = {path.name for path in home.iterdir()}
-    if others := sorted(there - LEFTOVERS):
+    if others := sorted(name for name in there if name.removesuffix("-wal").removesuffix("-shm") not in LEFTOVERS):
         raise DemoError(f"--output {home} has other files in it, such as {others[0]}. Pass a new or empty directory.")
     for name in there:
         path = home / name

@@ -6,8 +6,10 @@ import os
 import secrets
 import socket
 import sys
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 VARIABLE = "ROWLOCK_PROCESS_ID"
 _is_handler_process = False
@@ -70,3 +72,10 @@ def memory_mb() -> float:
     except OSError:  # no file descriptor is free at the moment
         return 0.0
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
+
+
+def flush_each_line() -> None:
+    """Make `print` reach a pipe or a file at once. Otherwise it is late, and lost if the process is killed."""
+    printed: Any = sys.stdout
+    with suppress(AttributeError):  # the program may have replaced it
+        printed.reconfigure(line_buffering=True)
