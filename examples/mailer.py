@@ -66,7 +66,7 @@ def send(letter: Letter, ctx: Context) -> Dead | None:
     message["Message-ID"] = f"<letter-{letter.id}@shop.example>"
     message["From"], message["To"], message["Subject"] = "shop@shop.example", letter.address, letter.subject
     post(message)
-    ctx.session().add(Sent(letter=letter.id, address=letter.address))
+    ctx.session.add(Sent(letter=letter.id, address=letter.address))
     return None
 
 

@@ -65,7 +65,7 @@ def pay(session: Session) -> Order:
 def forward(ctx: Context, event: OrderPaid) -> None:
     """The worker's part. What `post` raises is a failed attempt, and the message is sent again later."""
     receipt = post({"event": "paid", "order": event.order}, key=f"shop-{ctx.id}")
-    ctx.session().add(Delivery(record=ctx.id, receipt=receipt))
+    ctx.session.add(Delivery(record=ctx.id, receipt=receipt))
 
 
 def post(body: dict[str, object], key: str) -> str:

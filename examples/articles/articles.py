@@ -56,7 +56,7 @@ class Publish:
 @app.job(max_attempts=5, timeout=30, transactional=True)
 def publish(input: Publish, ctx: Context) -> None:
     """Publish an article. The change commits together with the job's success."""
-    article = ctx.session().get_one(Article, input.article)
+    article = ctx.session.get_one(Article, input.article)
     article.published = True
     print(f"published {article.title!r}", flush=True)
 
@@ -65,7 +65,7 @@ def publish(input: Publish, ctx: Context) -> None:
 def clean_up_sessions(ctx: Context) -> None:
     """Delete the sessions that had ended when this run was due."""
     due = ctx.run_at.astimezone(UTC).replace(tzinfo=None)
-    ctx.session().execute(delete(LoginSession).where(LoginSession.expires_at <= due))
+    ctx.session.execute(delete(LoginSession).where(LoginSession.expires_at <= due))
 
 
 def write(session: Session, title: str, at: datetime | None = None) -> Article:

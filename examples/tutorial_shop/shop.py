@@ -46,7 +46,7 @@ def export_orders(ctx: Context) -> None:
 
 @app.job(schedule="0 6 * * *", catch_up="latest", transactional=True)
 def report(ctx: Context) -> None:
-    print("orders so far:", ctx.session().query(Order).count())
+    print("orders so far:", ctx.session.query(Order).count())
 
 
 packed = Signal[None]("packed")

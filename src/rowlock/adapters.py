@@ -151,7 +151,7 @@ def hosting(app: App) -> Generator[None]:
         StartRefused: The declarations or the settings don't allow a start.
     """
     with app._hosted():  # noqa: SLF001
-        app.validate()
+        app._check_start()
         yield
 
 
@@ -218,7 +218,7 @@ def with_new_key(call: Call) -> Call:
     Returns:
         A call for `app.enqueue_many`. If the key isn't new after all, an unfinished job with it is still a
         duplicate, but a succeeded one may not be, despite `dedupe_for`. If your transaction can't see that job,
-        the enqueue may raise `TransactionConflict` or `EnqueueBusy`.
+        the enqueue may raise `TransactionConflict` or `DatabaseBusy`.
     """
     return replace(call, request=replace(call.request, has_new_key=True))
 

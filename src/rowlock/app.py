@@ -30,7 +30,7 @@ from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
 from rowlock.declare.strict import refuse_loose_types
-from rowlock.errors import DeclarationError, EnqueueValueError, WrongDatabase
+from rowlock.errors import ArgumentError, DeclarationError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
 from rowlock.features.batches.callbacks import callback_of
 from rowlock.features.batches.operations import Batches
@@ -409,7 +409,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Raises:
             DeclarationError: The name is taken, or the times or an option are invalid.
-            EnqueueValueError: `call` is neither a prepared call nor a job, or lacks an argument.
+            ArgumentError: `call` is neither a prepared call nor a job, or lacks an argument.
         """
         self._schedules.add(name, aliases, call, when, options, site_of(caller()))
 
@@ -481,7 +481,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             One `Enqueued` for each call, in order.
 
         Raises:
-            EnqueueValueError: An item isn't a prepared call of this application, or the connections differ.
+            ArgumentError: An item isn't a prepared call of this application, or the connections differ.
             WrongDatabase: The jobs are in different databases.
             RowlockError: The other errors of `job.enqueue`.
         """
@@ -508,10 +508,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 
         def enqueue(self, *_args: object, **_kwargs: object) -> None:
-            """Raise EnqueueValueError, and show how a job is enqueued by its name."""
-            raise EnqueueValueError(
-                "App has no enqueue method. Use job.enqueue(…), or app.declared_jobs[name].enqueue(…)."
-            )
+            """Raise ArgumentError, and show how a job is enqueued by its name."""
+            raise ArgumentError("App has no enqueue method. Use job.enqueue(…), or app.declared_jobs[name].enqueue(…).")
 
         send_task = enqueue
 
@@ -535,7 +533,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             A sync and async context manager that yields the `Batch`.
 
         Raises:
-            EnqueueValueError: `then` is neither a prepared call nor a job, or lacks an argument.
+            ArgumentError: `then` is neither a prepared call nor a job, or lacks an argument.
             RowlockError: The errors of `job.enqueue`.
         """
         call = callback_of(then)
@@ -658,8 +656,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         for job in self.declared_jobs.values():
             _ = job._codecs
 
-    def findings(self) -> list[Finding]:
-        """Return the problems that `rowlock check` reports for this application. Runs no query."""
+    def check(self) -> list[Finding]:
+        """Return the problems of the declarations and settings, as `rowlock check` prints them. Runs no query.
+
+        It doesn't raise for them, so write `assert not app.check()` in a test. It raises the errors of `load`.
+        """
         self.load()
         return [
             *checks.findings(self, self._site),
@@ -668,7 +669,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             *checks.called(self),
         ]
 
-    def validate(self, *, queues: Collection[str] | None = None) -> None:
+    def _check_start(self, *, queues: Collection[str] | None = None) -> None:
         """Raise StartRefused with all startup problems that can be found without a query.
 
         `queues` are those that the worker will serve, None for all: the number of connections depends on them.

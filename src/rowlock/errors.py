@@ -13,15 +13,18 @@ class RowlockError(Exception):
     """The base class of all errors that Rowlock raises on purpose."""
 
 
+class ArgumentError(RowlockError, ValueError, TypeError):
+    """An argument is missing, unknown, of a wrong type or out of bounds.
+
+    An attempt also fails with it if the handler returns something invalid, such as a coroutine.
+    """
+
+
 # --- declaring ---------------------------------------------------------------------------------------------
 
 
 class DeclarationError(RowlockError, ValueError, TypeError):
     """A job, a group or an application is declared in a way that can't work."""
-
-
-class CronError(RowlockError, ValueError, TypeError):
-    """A cron expression isn't valid or never occurs, or a datetime passed to `Cron` is invalid."""
 
 
 class DirectCall(RowlockError, TypeError):
@@ -43,10 +46,6 @@ class EncodeError(RowlockError, ValueError, TypeError):
     """Arguments can't be stored as a payload. The message has the path to the field, never the value."""
 
 
-class EnqueueValueError(RowlockError, ValueError, TypeError):
-    """An option of an enqueue is invalid, or an argument is missing or unknown."""
-
-
 class ConnectionTypeError(RowlockError, TypeError):
     """`connection` isn't a supported SQLAlchemy session or connection."""
 
@@ -55,10 +54,11 @@ class WrongDatabase(RowlockError, ValueError):
     """The caller's connection leads to another database than the job's. Nothing was written."""
 
 
-class EnqueueBusy(RowlockError):
-    """Another uncommitted enqueue of the same key didn't end within `job.enqueue_wait_ms`.
+class DatabaseBusy(RowlockError):
+    """Another transaction held a key, a job's row or SQLite's write lock for longer than `job.lock_wait_ms`.
 
-    Nothing was written, and the caller's transaction is still usable.
+    Try again. After an enqueue, nothing was written, and the caller's transaction is still usable. This isn't a
+    `DatabaseError`, because the database works.
     """
 
 
@@ -81,7 +81,7 @@ class NotMigrated(DatabaseError):
     """Rowlock's tables are missing or too old. Run `rowlock migrate`."""
 
 
-class SchemaTooNew(DatabaseError):
+class TablesTooNew(DatabaseError):
     """Rowlock's tables are too new for this version of the library. Upgrade the library."""
 
 
@@ -134,10 +134,6 @@ class SafeError(RowlockError):
 
     At most 500 characters are kept. NUL characters and surrogates are escaped.
     """
-
-
-class OutcomeError(RowlockError, ValueError, TypeError):
-    """A handler created an invalid outcome, or returned something that isn't one. The attempt fails with this error."""
 
 
 class HandlerKilled(SafeError):
@@ -218,10 +214,6 @@ class ResultExpired(RowlockError, LookupError):
 # --- operations --------------------------------------------------------------------------------------------
 
 
-class ArgumentError(RowlockError, ValueError, TypeError):
-    """An argument of an operation has a wrong type or is out of bounds."""
-
-
 class NotFound(RowlockError, LookupError):
     """There is no job or batch with this id, or no schedule with this name."""
 
@@ -250,7 +242,3 @@ class KeyTaken(RowlockError):
 
 class KitError(RowlockError):
     """The test kit can't do this at this point of the test."""
-
-
-class KitValueError(KitError, ValueError, TypeError):
-    """An argument passed to the test kit has a wrong type or is out of bounds."""

@@ -39,7 +39,7 @@ class Rowlock(App):
 
     Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own. In a sync
     job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success. It
-    isn't part of a workflow's `ctx.transaction`, so use `ctx.session()` there.
+    isn't part of a workflow's `ctx.transaction`, so use `ctx.session` there.
 
     Args:
         app: The Flask application, if you have no factory.

@@ -120,7 +120,7 @@ class _Spans:
         self._end(ctx.attempt_id, outcome)
 
     def fail(self, error: BaseException, ctx: Context) -> None:
-        killed = isinstance(error, HandlerKilled) or ctx.stop_reason is StopReason.DEADLINE
+        killed = isinstance(error, HandlerKilled) or ctx.stop_reason is StopReason.TIMEOUT
         if killed and ctx.attempt_id not in self._open:  # the span died with the handler's process
             self._begin(ctx)
         if (found := self._open.get(ctx.attempt_id)) is not None:

@@ -30,7 +30,7 @@ from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.counts import Count
 from rowlock.store.admin.explain import Explanation, Reason
-from rowlock.store.admin.failures import Failure
+from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.admin.records import Page
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.workers import WorkerInfo
@@ -57,7 +57,7 @@ __all__ = [
     "ErrorCategory",
     "Explanation",
     "FailedAttempt",
-    "Failure",
+    "FailureSummary",
     "Finding",
     "HealthReport",
     "JobFilter",

@@ -6,7 +6,7 @@ with a unique id. The handler logs that id, and stores it as its result or its t
 A job's `script` says what each attempt does. Attempts after its end return.
 
 fail      raise ConnectionError         bug        raise KeyError
-retry     raise Retry(after=WAIT)       snooze     raise Snooze(WAIT), but only once
+retry     raise Retry(delay=WAIT)       snooze     raise Snooze(WAIT), but only once
 dead      raise Dead                    dead-once  the same, but only once, so that a replay succeeds
 hang      run for `seconds`, which the job's other attempts then don't
 """
@@ -86,7 +86,7 @@ def _follow(ctx: Context, item: str, script: Script) -> None:
     if step == "bug":
         raise PlannedBug
     if step == "retry":
-        raise Retry(after=WAIT)
+        raise Retry(delay=WAIT)
     if step == "snooze" and _is_first_time(item):
         raise Snooze(WAIT)
     if step == "dead" or (step == "dead-once" and _is_first_time(item)):
@@ -117,7 +117,7 @@ def write(ctx: Context, item: str, seconds: float = 0, script: Script = ()) -> N
         if ctx.id % 2:
             ctx.connection.execute(effects.insert(), {"execution": id, "item": item})
         else:
-            ctx.session().add(Effect(id, item))  # Rowlock must flush it
+            ctx.session.add(Effect(id, item))  # Rowlock must flush it
         time.sleep(seconds)
         _follow(ctx, item, script)
 

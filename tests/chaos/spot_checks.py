@@ -236,7 +236,7 @@ def expiry_and_updates(r: Round) -> None:
         id = r.job("act", delay=HOUR, expires=expires).enqueue().id
         r.expect_after("an expiry, which includes the delay", r.jobs.get(id).expires_at, 5 * HOUR, since)
     r.expect_error(
-        "a delay past the expiry", errors.EnqueueValueError, lambda: r.job("act", delay=HOUR, expires=60).enqueue()
+        "a delay past the expiry", errors.ArgumentError, lambda: r.job("act", delay=HOUR, expires=60).enqueue()
     )
     r.expect_error("an update past the expiry", errors.InvalidState, lambda: r.jobs.update(id, delay=6 * HOUR))
     for change in ({"priority": 0}, {"delay": 2 * HOUR}):
@@ -288,7 +288,7 @@ def debounce(r: Round) -> None:
     second = call("a", "second", 2 * HOUR, priority=3, timeout=99, expires=5 * HOUR, headers={"a": r.name})
     r.expect("whether a second call creates a job", second.created, False)
     r.expect_due("the last call's debounce", job := applied(id, "second"), 2 * HOUR, since)
-    r.expect("the last call's options", (job.priority, job.timeout_ms, r.name in str(job.headers)), (3, 99_000, True))
+    r.expect("the last call's options", (job.priority, job.timeout.seconds, r.name in str(job.headers)), (3, 99, True))
     r.expect_after("the last call's expiry", job.expires_at, 5 * HOUR, since)
     r.expect("a call without debounce", r.job("act", key=f"{r.name} a").enqueue("return", "plain").id, id)
     r.run_now(id)
@@ -547,7 +547,7 @@ def rerun(r: Round) -> None:
     r.expect("the number of new jobs", len(ids), 1)
     for id in ids:
         job = r.ended(id)
-        for name in ("job", "key", "queue", "priority", "lock_name", "headers", "timeout_ms", "max_attempts"):
+        for name in ("job", "key", "queue", "priority", "lock_name", "headers", "timeout", "max_attempts"):
             r.expect(f"the {name} of a rerun", getattr(job, name), getattr(first, name))
         r.expect("the expiry of a rerun", job.expires_at, None)
         r.expect("the result of a rerun", r.result("once", id), "again")

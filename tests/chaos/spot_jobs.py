@@ -66,10 +66,10 @@ async def act(ctx: Context, action: str = "return", value: str = "") -> str | Dr
         ctx.progress(2, 3, "last")
         await asyncio.Event().wait()
     if action == "retry at":
-        return Retry(at=datetime.fromisoformat(value))
+        return Retry(run_at=datetime.fromisoformat(value))
     if action == "too large":
         return "x" * (1 << 21)
-    outcomes = {"retry": Retry(after=HOUR), "snooze": Snooze(HOUR), "dead": Dead("a reason"), "drop": Drop()}
+    outcomes = {"retry": Retry(delay=HOUR), "snooze": Snooze(HOUR), "dead": Dead("a reason"), "drop": Drop()}
     return outcomes.get(action, value)
 
 
@@ -186,7 +186,7 @@ def same_name(ctx: Context) -> None:
 
 
 async def answer_tickets(items: list[str]) -> list[Dead | Retry | None]:
-    return [{"dead": Dead("a reason"), "retry": Retry(after=HOUR)}.get(item) for item in items]
+    return [{"dead": Dead("a reason"), "retry": Retry(delay=HOUR)}.get(item) for item in items]
 
 
 def _mark(name: str) -> Any:

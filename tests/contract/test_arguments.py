@@ -25,10 +25,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from rowlock import App, BatchEnded, Context, JobGroup, Retry, Secret, State
 from rowlock.errors import (
+    ArgumentError,
+    DatabaseBusy,
     DeclarationError,
     EncodeError,
-    EnqueueBusy,
-    EnqueueValueError,
     WrongDatabase,
 )
 from rowlock.store import schema
@@ -126,7 +126,6 @@ CALLS = [
     ("size: int = None, marker=UNSET", "None"),
     ("a: Sequence[int], b: Mapping[int, date], c: Iterable[str]", "[1], {-1: NOW.date()}, ['a']"),
     ("a: set[int], b: frozenset[Colour], c: dict[UUID, Colour]", "{1, 2}, frozenset(Colour), {ID: Colour.RED}"),
-    ("a=1, _input=2", "_input=5"),
     ("a, **scope: Unpack[Scope]", "1, shop=ID"),
     ("**scope: Unpack[Scope]", "shop=ID, order=2"),
     ("a: Literal[Size.SMALL], b: Literal[Size.LARGE] | None", "Size.SMALL, Size.LARGE"),
@@ -209,7 +208,7 @@ def test_a_decorator_can_pass_arguments_of_its_own(case: TestApp, jobs: JobGroup
 
     with pytest.raises(DeclarationError, match=r"parameter user.*signature="):
         jobs.job(typed)
-    with pytest.raises(EnqueueValueError, match=r"'order' is missing.*signature="):
+    with pytest.raises(ArgumentError, match=r"'order' is missing.*signature="):
         jobs.job(with_user(function("user, order", []))).enqueue(7)
     with pytest.raises(DeclarationError, match="`signature` doesn't fit the function"):
         jobs.job(function("a", []), name="other", signature=arguments)
@@ -340,7 +339,7 @@ def test_bad_arguments_name_the_parameter_and_leave_the_transaction_usable(
     with engine.begin() as conn:
         for n, (parameters, arguments, message) in enumerate(REFUSED):
             enqueue = jobs.job(name=f"j{n}")(function(parameters, [])).using(conn).enqueue
-            with pytest.raises((EncodeError, EnqueueValueError), match=f"[Jj]ob 'j{n}': .*{message}") as caught:
+            with pytest.raises((EncodeError, ArgumentError), match=f"[Jj]ob 'j{n}': .*{message}") as caught:
                 eval(f"f({arguments})", {**globals(), "f": enqueue, "conn": conn})
             assert "S3CR3T" not in str(caught.value)
         ping.using(conn).enqueue()
@@ -391,9 +390,9 @@ def test_options_are_separate_from_arguments(app: App, jobs: JobGroup, engine: s
         ({"key": [3], "region": "us"}, None, 2, 1_000, "[3]:us"),
         ({"key": [4]}, None, 1, 30_000, "[4]:eu"),
     ]
-    with pytest.raises(EnqueueValueError, match="timeout is"):
+    with pytest.raises(ArgumentError, match="timeout is"):
         send.using(timeout="2h")
-    with pytest.raises(EnqueueValueError, match="declared_jobs"):
+    with pytest.raises(ArgumentError, match="declared_jobs"):
         app.enqueue("send", [1])
 
 
@@ -407,9 +406,9 @@ def test_calls_of_several_jobs_are_written_together(app: App, jobs: JobGroup, pi
         app.enqueue_many(calls, connection=conn)
         app.enqueue_many([*calls, ping.using(conn).prepare()])
         for wrong, error in [
-            (ping.using(other).prepare(), EnqueueValueError),
-            (ping.using(detached=True).prepare(), EnqueueValueError),
-            (ping, EnqueueValueError),
+            (ping.using(other).prepare(), ArgumentError),
+            (ping.using(detached=True).prepare(), ArgumentError),
+            (ping, ArgumentError),
             (jobs.declare("far", database="other").prepare(), WrongDatabase),
         ]:
             with pytest.raises(error):
@@ -427,11 +426,11 @@ def test_a_busy_key_rolls_back_the_whole_bulk_enqueue(
 ) -> None:
     # contract: E1 E4
     a, b = jobs.declare("a"), jobs.declare("b").using(key="k")
-    app = app_factory(jobs, settings={"database": {"default": {"url": database_url}}, "job": {"enqueue_wait_ms": 50}})
+    app = app_factory(jobs, settings={"database": {"default": {"url": database_url}}, "job": {"lock_wait_ms": 50}})
     with engine.connect() as holder, engine.begin() as conn:
         b.using(holder).enqueue()
         for connection in (conn, None):
-            with pytest.raises(EnqueueBusy):
+            with pytest.raises(DatabaseBusy):
                 app.enqueue_many([a.prepare(), b.prepare()], connection=connection)
     assert rows(engine) == []
 
@@ -466,7 +465,7 @@ def test_callbacks_and_schedules_get_arguments_hooks_and_events(
         t.assert_enqueued(report, where={"size": 500}, count=2)
     assert sorted(got) == [(7, 1, "acme"), (8, None, "acme"), (500, None, "acme"), (500, None, "system")]
     assert sorted(events) == ["finish", "ping", "report", "report", "report"]
-    with pytest.raises(EnqueueValueError, match="parameter 'order' is missing"):
+    with pytest.raises(ArgumentError, match="parameter 'order' is missing"):
         app.batch(then=finish)
-    with pytest.raises(EnqueueValueError, match="can't have a key"):
+    with pytest.raises(ArgumentError, match="can't have a key"):
         app.batch(then=report.using(key="k"))

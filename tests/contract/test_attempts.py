@@ -95,7 +95,7 @@ async def test_an_async_handler_is_cancelled_at_its_deadline_with_a_reason(make:
 
     async with live.worker():
         record = await live.ended(slow.enqueue())
-    told = (True, StopReason.DEADLINE)
+    told = (True, StopReason.TIMEOUT)
     assert seen == [(1, "start"), told, (1, "end"), (2, "start"), told, (2, "end")]
     assert (record.state, record.attempt, record.error_category) == ("dead", 2, "timed_out")
     assert [event.outcome for event in live.told("settled")] == ["timed_out", "timed_out"]
@@ -123,7 +123,7 @@ async def test_a_late_success_counts_as_a_timeout(make: Callable[..., Live]) -> 
     def thread(ctx: Context) -> Ack:
         while not ctx.stopping:
             waits["never"]._event.wait(0.01)
-        assert ctx.stop_reason is StopReason.DEADLINE
+        assert ctx.stop_reason is StopReason.TIMEOUT
         return Ack()
 
     async with live.worker():

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import App, Batch, BatchEnded, Context, Dead, JobGroup
-from rowlock.errors import ConnectionTypeError, EnqueueValueError, InvalidState, NotFound, WrongDatabase
+from rowlock.errors import ArgumentError, ConnectionTypeError, InvalidState, NotFound, WrongDatabase
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.batches.sql import EnqueuedCallback, keep_open
@@ -271,9 +271,9 @@ def test_a_batch_that_has_ended_takes_no_more_records(case: TestApp, work: Work)
         work.work.using(batch=Batch(99)).enqueue("ok")
     with pytest.raises(WrongDatabase, match="batch 1 is in 'other'"):
         work.work.using(batch=Batch(1, "other")).enqueue("ok")
-    with pytest.raises(EnqueueValueError, match="batch is 1, not a batch"):
+    with pytest.raises(ArgumentError, match="batch is 1, not a batch"):
         work.work.using(batch=1).enqueue("ok")  # type: ignore[call-overload]
-    with pytest.raises(EnqueueValueError, match="parameter 'what' is missing"):
+    with pytest.raises(ArgumentError, match="parameter 'what' is missing"):
         case.app.batch(then=work.work)  # type: ignore[arg-type]
     assert len(rows(case, schema.job)) == 2
 

@@ -19,6 +19,7 @@ from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
 from support.databases import Database
 from support.jobtable import FINGERPRINT, NOON, JobTable
+from support.signatures import taking
 from support.waiting import wait_until_async
 
 
@@ -52,7 +53,7 @@ class Post:
         self.blocked: list[Event] = []
         self.app.on("blocked")(self.blocked.append)
 
-        @self.jobs.job(max_attempts=3, timeout=30, name="post", aliases=("mail",), accepts=((OldLetter, upgrade),))
+        @self.jobs.job(max_attempts=3, timeout=30, name="post", aliases=("mail",), accepts=[taking(OldLetter, upgrade)])
         async def post(input: Letter, ctx: Context) -> None:
             self.got.append((ctx.id, input))
 

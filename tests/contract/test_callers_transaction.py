@@ -197,11 +197,11 @@ def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jo
 
     @jobs.job(**ONCE, transactional=True)
     def outer(ctx: Context) -> None:
-        ctx.session().add(Own())
+        ctx.session.add(Own())
         with pytest.raises(KeyError), shop.app.batch(then=shop.then):
-            ctx.session().flush()
+            ctx.session.flush()
             raise KeyError
-        kept.append(ctx.session().query(Own).delete())
+        kept.append(ctx.session.query(Own).delete())
 
     kept: list[int] = []
     with TestApp(shop.app, engine=shop.engine) as t:

@@ -40,7 +40,7 @@ def answer(way: str) -> Any:
         case "snoozes":
             raise Snooze(1)
         case "returns a retry":
-            return Retry(after=1)
+            return Retry(delay=1)
         case "returns nonsense":
             return Retry
         case "returns" | "ignores it":

@@ -17,7 +17,7 @@ from rowlock import App, JobGroup, State
 from rowlock.errors import (
     ArgumentError,
     ConnectionTypeError,
-    EnqueueBusy,
+    DatabaseBusy,
     InvalidState,
     NotFound,
     NotMigrated,
@@ -278,7 +278,7 @@ def test_cancel_waits_only_for_a_cancel_of_the_same_job_with_a_timeout(
     first, second = table.running(2)
     with Session(engine) as session, session.begin():
         app.jobs.cancel(first.id, connection=session)
-        with pytest.raises(EnqueueBusy, match="Another transaction"):
+        with pytest.raises(DatabaseBusy, match="Another transaction"):
             app.jobs.cancel(first.id)
         assert app.jobs.cancel(second.id) is State.RUNNING
     assert list(table.cancels()) == [first.id, second.id]
@@ -292,7 +292,7 @@ def test_a_locked_file_is_reported_as_busy(app: App, table: JobTable, database: 
     [hold] = table.running()
     with Blocker(database) as blocker:
         blocker.begin()
-        with pytest.raises(EnqueueBusy, match="Another transaction"):
+        with pytest.raises(DatabaseBusy, match="Another transaction"):
             app.jobs.cancel(hold.id)
     assert app.jobs.cancel(hold.id) is State.RUNNING
 
@@ -319,7 +319,7 @@ def test_explain_tells_who_asked_and_when(app: App, table: JobTable) -> None:  #
     with table.db.engine().connect() as connection:
         table.db.dialect.note_cancels(connection, table.db, [back], None)
     found = {id_: app.jobs.explain(id_) for id_ in (hold.id, lost.id, back)}
-    assert [one.reason for one in found.values()] == ["held", "lease_expired", "cancel_asked"]
+    assert [one.reason for one in found.values()] == ["running", "lease_expired", "cancel_asked"]
     for one in found.values():
         assert abs(table.now() - one.facts["cancel_asked_at"]) < timedelta(minutes=1)  # pyright: ignore[reportOperatorIssue]
     assert "ada asked at 20" in found[hold.id].sentence

@@ -33,7 +33,6 @@ from rowlock.errors import (
     DatabaseUnavailable,
     DeclarationError,
     EncodeError,
-    EnqueueValueError,
     SettingsError,
     TransactionMisuse,
 )
@@ -299,7 +298,7 @@ def test_routes_priorities_and_times_become_the_jobs_own(shop: Shop):
     assert (first.queue, first.priority, first.limit_name, second.queue) == ("mail", 103, "mail", "video")
     assert abs(first.run_at - first.created_at - timedelta(hours=1)) < timedelta(minutes=1)
     assert (shop.app.declared_limits["mail"].rate, shop.app.declared_limits["mail"].every) == (1, timedelta(seconds=6))
-    with pytest.raises(EnqueueValueError, match="to 0 queues"):
+    with pytest.raises(ArgumentError, match="to 0 queues"):
         shop.celery.send_task("encode", exchange="media", routing_key="audio")
     shop.celery.amqp.queues.add(Queue("urgent", queue_arguments={"x-max-priority": 10}))
     mail.apply_async(priority=3)
@@ -484,7 +483,7 @@ def test_a_task_becomes_a_plain_job(shop: Shop, app_factory):
 
     app.queue("celery")  # for the calls that wait there
     celery.send_task("bill", (2,))
-    with pytest.raises(EnqueueValueError, match="is a Rowlock job"):
+    with pytest.raises(ArgumentError, match="is a Rowlock job"):
         celery.send_task("bill", (3,), link=celery.signature("bill"))
     with app.worker_thread():
         shop.idle()
@@ -594,7 +593,7 @@ def test_what_cant_work_is_refused(settings, options, advice, monkeypatch):
     attach(celery, app)
     celery.task(name="get", shared=False, **options)(get)
     with pytest.raises(DeclarationError, match=advice):
-        app.validate()
+        app._check_start()
     with pytest.raises(EncodeError, match=r"pickle|protocol"):
         celery.send_task("x", serializer="pickle", ignore_result=True)
 
@@ -997,5 +996,5 @@ def test_a_strict_application_accepts_the_adapters_jobs(monkeypatch):
     celery, app = Celery("strict", fixups=[], set_as_current=False), App("sqlite:///never.db", strict=True)
     attach(celery, app)
     celery.task(name="get", shared=False)(get)
-    app.validate()
+    app._check_start()
     assert "get" in app.declared_jobs

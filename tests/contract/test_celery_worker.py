@@ -499,7 +499,7 @@ def test_a_time_limit_of_more_than_a_day_gets_a_warning(shop: Shop, caplog):
     # contract: Y6
     shop.celery.conf.task_time_limit = 90_000
     shop.task(time_limit=timedelta(days=2).total_seconds())(idle)
-    shop.app.findings()
+    shop.app.check()
     with shop.worker(time_limit=100_000):
         pass
     warned = [each.getMessage().partition(" is ")[0] for each in caplog.records if each.levelno == logging.WARNING]
@@ -515,7 +515,7 @@ def test_other_pools_and_other_consumers_are_refused(shop: Shop):
         worker.consumer.add_task_queue("later")
     shop.celery.steps["consumer"].add(type("Listener", (bootsteps.ConsumerStep,), {}))
     with pytest.raises(DeclarationError, match="The bootstep Listener consumes"):
-        shop.app.validate()
+        shop.app._check_start()
 
 
 @pytest.mark.rest

@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, QueueTable, RowLock, Signal
-from rowlock.errors import EnqueueBusy, StartRefused, UnsupportedDatabase
+from rowlock.errors import DatabaseBusy, StartRefused, UnsupportedDatabase
 from support import citus
 from support.databases import Database
 from support.jobtable import JobTable
@@ -57,7 +57,7 @@ def test_the_lock_timeout_reaches_the_node(app: App, engine: sa.Engine) -> None:
     keyed = app.declared_jobs["ping"].using(key="k")
     with engine.connect() as conn:
         keyed.using(conn).enqueue()
-        with pytest.raises(EnqueueBusy):
+        with pytest.raises(DatabaseBusy):
             keyed.enqueue()
 
 

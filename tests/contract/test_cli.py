@@ -25,6 +25,7 @@ from rowlock.store.types import JobVersion
 from support.cli import Result, commands
 from support.databases import Database
 from support.proxy import Proxy
+from support.signatures import taking
 from support.urls import plain
 from support.waiting import BOUND, wait_until
 from support.zygote import Forked
@@ -186,7 +187,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
     shown = cli("jobs", "show", id, "--json").json
     assert shown["job"] == "news.publish"
     assert shown["headers"] == {"trace": "1"}
-    assert (shown["state"], shown["attempt"], shown["max_attempts"], shown["timeout_ms"]) == ("pending", 0, 3, 5000)
+    assert (shown["state"], shown["attempt"], shown["max_attempts"], shown["timeout_s"]) == ("pending", 0, 3, 5)
     assert datetime.fromisoformat(shown["created_at"]).utcoffset() == timedelta(0)
     assert "payload" not in shown
     assert "token" not in shown
@@ -397,7 +398,7 @@ def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Pa
         article: int
         channel: str
 
-    publish = before.declare("news.publish", input=Old, max_attempts=3, timeout=5)
+    publish = before.declare("news.publish", signature=taking(Old), max_attempts=3, timeout=5)
     before.migrate()
     waiting = publish.enqueue(Old(1, "web"))
     later, dead = (publish.using(delay=3600).enqueue(Old(2, "web")) for _ in range(2))

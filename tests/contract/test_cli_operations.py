@@ -26,6 +26,7 @@ from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import JobTable
 from support.letters import NO_ARGUMENTS
+from support.signatures import taking
 
 Cli = Callable[..., Result]
 
@@ -280,7 +281,9 @@ def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
 
 def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> None:
     # contract: P3
-    batch = table.db.run(begin, App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare())
+    batch = table.db.run(
+        begin, App().declare("last", signature=taking(BatchEnded), max_attempts=1, timeout=5).prepare()
+    )
     done, dead = table.add(state="succeeded") + table.dead(headers=f'{{"rowlock-batch":"{batch}"}}')
     [left] = table.add()
     table.db.run(add, [(Batch(batch), record) for record in (done, dead, left)])

@@ -253,8 +253,8 @@ async def test_every_path_writes_fixed_width_timestamps(app_factory: AppFactory,
 
     raises: dict[str, Callable[[], BaseException]] = {
         "fail": ValueError,
-        "retry at": lambda: Retry(at=datetime.now(UTC)),
-        "retry after": lambda: Retry(after=0.001),
+        "retry at": lambda: Retry(run_at=datetime.now(UTC)),
+        "retry after": lambda: Retry(delay=0.001),
         "dead": lambda: Dead("no"),
     }
 

@@ -380,7 +380,7 @@ def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..
     jobs = (dies, retries, with_lock, with_limit, with_lock, with_limit)
     ids = [job.using(headers={"card": marker}).enqueue(marker).id for job in jobs]
     ada, eve = (Visitor(app.dashboard(authorize=by_name), name) for name in (ADA, EVE))
-    reasons = ["dead", "not_due", "held", "held", "locked", "limited"]
+    reasons = ["dead", "not_due", "running", "running", "locked", "limited"]
     with app.worker_thread():
         try:
             # `explain` can lock a due job for a moment, and a claim would then take the next one.

@@ -76,7 +76,7 @@ def marked_jobs(app: App) -> Iterator[None]:
         options = {"batch": batch, "headers": {"card": marker("header")}}
         ids = [each.using(**options).enqueue(marker(kind)).id for each, kind in calls]
     app.jobs.cancel(succeeds.enqueue(marker("argument")).id)
-    reasons = ["held", "held", "locked", "limited", "succeeded", "dead", "not_due", "dead"]
+    reasons = ["running", "running", "locked", "limited", "succeeded", "dead", "not_due", "dead"]
     with app.worker_thread():
         try:
             ids.append(app.schedules.run("yearly"))

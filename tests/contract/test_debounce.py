@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from rowlock import App, Dead, Enqueued, JobGroup, Retry, Snooze, State
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.features.debounce import sql
 from rowlock.store import schema
 from rowlock.testing import TestApp
@@ -97,7 +97,7 @@ def test_a_steady_stream_is_due_within_debounce_max(t: TestApp, index: Indexer, 
 
 
 @pytest.mark.parametrize(
-    "outcome", [None, *(pytest.param(x, marks=rest) for x in (Dead("no"), Retry(after=60), Snooze(60)))]
+    "outcome", [None, *(pytest.param(x, marks=rest) for x in (Dead("no"), Retry(delay=60), Snooze(60)))]
 )
 def test_enqueues_during_a_run_make_one_successor(t: TestApp, index: Indexer, enqueue: Any, outcome: Any) -> None:
     # contract: E10
@@ -121,7 +121,7 @@ def test_the_successor_runs_however_its_predecessor_ends(
     t: TestApp, index: Indexer, engine: sa.Engine, end: str
 ) -> None:
     # contract: E10
-    index.during[1] = lambda: Retry(after="2h")
+    index.during[1] = lambda: Retry(delay="2h")
     first = index.enqueue(1, expires="1h")
     drain_after(t, 5)
     index.commit(2, debounce_max=10)
@@ -149,7 +149,7 @@ def test_the_successor_runs_however_its_predecessor_ends(
 def test_every_page_of_successors_gets_its_turn(t: TestApp, index: Indexer, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: E10
     monkeypatch.setattr(sql, "SUCCESSORS_PAGE", 2)
-    index.during = dict.fromkeys(range(5), lambda: Retry(after="1h"))
+    index.during = dict.fromkeys(range(5), lambda: Retry(delay="1h"))
     first = [index.enqueue(n, key=n) for n in range(5)]
     drain_after(t, 5)
     for n in range(5):
@@ -181,7 +181,7 @@ async def test_the_successor_of_a_settled_job_does_not_wait_for_its_page(
         runs.append(version)
         if version == "runs":
             await release.wait_async()
-        return Retry(after="1h") if version == "waits" else None
+        return Retry(delay="1h") if version == "waits" else None
 
     def successors(conn: sa.Connection, _: Any) -> int:
         return len(conn.execute(sa.select(schema.debounce).where(schema.debounce.c.status == "successor")).all())
@@ -440,7 +440,7 @@ def test_plain_keys_and_batches_keep_their_rules(t: TestApp, index: Indexer, pin
     drain_after(t, 5)
     with t.app.batch(then=ping) as batch:
         index.enqueue(3, debounce=None, batch=batch)
-        with pytest.raises(EnqueueValueError, match="debounce and batch"):
+        with pytest.raises(ArgumentError, match="debounce and batch"):
             index.enqueue("refused", batch=batch)
     index.enqueue(4)
     drain_after(t, 5)
@@ -543,7 +543,7 @@ async def test_no_enqueue_waits_for_a_handler(
 @pytest.mark.usefixtures("app")
 def test_bad_options_are_refused(ping: Any, options: dict[str, Any], message: str) -> None:
     # contract: E10
-    with pytest.raises(EnqueueValueError, match=message):
+    with pytest.raises(ArgumentError, match=message):
         ping.using(**options).enqueue()
 
 
@@ -552,7 +552,7 @@ def test_a_successor_is_found_shown_and_reported(t: TestApp, index: Indexer) -> 
     def held() -> list[tuple[int | None, str]]:
         return [(each.job_id, each.summary) for each in t.app.status().problems if each.kind == "held_successor"]
 
-    index.during[1] = lambda: Retry(after="6h")
+    index.during[1] = lambda: Retry(delay="6h")
     id = index.enqueue(1).id
     drain_after(t, 5)
     index.enqueue({"n": 27182, "name": "Müller"})

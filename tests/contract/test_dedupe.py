@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, Enqueued, JobGroup, State
-from rowlock.errors import DeclarationError, EnqueueValueError
+from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.store import schema
 from rowlock.store.types import Clock
 from rowlock.testing import TestApp
@@ -265,7 +265,7 @@ def test_enqueue_many_returns_results_in_order(case: Case, joined: bool) -> None
     items: list[Any] = [case.charge.using(key=key).prepare() for key in keys]
     with case.engine.begin() as connection:
         options = {"connection": connection} if joined else {}
-        with pytest.raises(EnqueueValueError, match="item 1000"):
+        with pytest.raises(ArgumentError, match="item 1000"):
             case.charge.enqueue_many([*items, "unexpected"], **options)
         answers = case.charge.enqueue_many(items, **options)
     assert sum(each.created for each in answers) == 980

@@ -106,7 +106,7 @@ async def test_a_job_waits_for_what_is_named_and_for_nothing_else(shop: Shop) ->
     assert (shop.why(first).reason, shop.problems()) == (Reason.NO_WORKER, {"no_workers"})
     async with shop.worker():
         await wait_until_async(lambda: len(shop.started) == 2 and shop.why(sleeps).reason is Reason.IN_STEP)
-        assert shop.why(first).reason is Reason.HELD
+        assert shop.why(first).reason is Reason.RUNNING
         locked, limited = shop.locked.enqueue("locked"), shop.limited.enqueue("limited")
         # On the loop, a diagnosis would freeze a claim that has the limit lock, and then wait for it.
         await asyncio.to_thread(wait_until, lambda: {"held_lock", "full_limit"} <= shop.problems())

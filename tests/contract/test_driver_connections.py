@@ -22,7 +22,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, JobGroup, Signal
-from rowlock.errors import ConnectionTypeError, EncodeError, EnqueueBusy, TransactionConflict, WrongDatabase
+from rowlock.errors import ConnectionTypeError, DatabaseBusy, EncodeError, TransactionConflict, WrongDatabase
 from support.databases import Database, SQLite, make_database
 from support.drivers import TEXT, Caller, connect
 from support.pooler import found, pooled
@@ -220,7 +220,7 @@ async def test_a_busy_key_leaves_the_transaction_usable(
             send.using(holder, key="k").enqueue(TEXT)
             await own.begin()
             await own.sql("INSERT INTO business VALUES (1)")
-            with pytest.raises(EnqueueBusy):
+            with pytest.raises(DatabaseBusy):
                 await own.enqueue(send, key="k")
         app.databases["default"].wait_ms = 20_000
         assert (await own.enqueue(send, key="k")).created

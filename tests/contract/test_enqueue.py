@@ -16,7 +16,7 @@ import sqlalchemy as sa
 
 import rowlock
 from rowlock import App, Context, JobGroup, State
-from rowlock.errors import EncodeError, EnqueueValueError, NotMigrated, TransactionConflict
+from rowlock.errors import ArgumentError, EncodeError, NotMigrated, TransactionConflict
 from rowlock.store import schema
 from rowlock.store.types import LIMITED, READY
 from support.waiting import wait_until
@@ -111,7 +111,7 @@ def test_a_large_bulk_enqueue_is_atomic(app: App, send: Any, engine: sa.Engine) 
 
 def test_one_invalid_item_refuses_the_whole_call_before_any_write(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
-    with pytest.raises(EnqueueValueError, match="blank"):
+    with pytest.raises(ArgumentError, match="blank"):
         send.enqueue_many([Text("0"), send.using(key="k").prepare(Text("1")), send.using(key=" ").prepare(Text("2"))])
     with pytest.raises(EncodeError, match="item 1"):
         send.enqueue_many([Text("0"), Text("\ud800")])
@@ -176,7 +176,7 @@ def test_a_key_has_1_to_1024_bytes_not_characters(app: App, send: Any, engine: s
     assert [send.using(key=key).enqueue(Text()).created for key in longest] == [True] * 3
     assert [send.using(key=key).enqueue(Text()).created for key in longest] == [False] * 3
     for key in ["", " ", "\t\n", "\u2003", "k" * 1_025, "é" * 512 + "k", "a\x00b", "\ud800"]:
-        with pytest.raises(EnqueueValueError, match="key"):
+        with pytest.raises(ArgumentError, match="key"):
             send.using(key=key).enqueue(Text())
     assert len(rows(engine)) == 3
 

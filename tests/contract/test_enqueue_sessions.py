@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, JobGroup
-from rowlock.errors import EnqueueValueError, TransactionConflict, UnsupportedDatabase
+from rowlock.errors import ArgumentError, TransactionConflict, UnsupportedDatabase
 from rowlock.store.admin import records
 from rowlock.store.dialects.mysql import server
 from rowlock.store.jobs import insert
@@ -219,7 +219,7 @@ def test_an_oversized_statement_is_refused_and_the_session_survives(
             ),
             lambda: send.enqueue(Text("x" * 300_000)),
         ):
-            with pytest.raises(EnqueueValueError, match="max_allowed_packet"):
+            with pytest.raises(ArgumentError, match="max_allowed_packet"):
                 call()
         assert conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one() == 0
         assert len(send.enqueue_many([Text("x" * 100_000)] * 9, connection=conn)) == 9

@@ -86,7 +86,7 @@ async def test_every_enqueue_method_emits_enqueued(
 ENDS: dict[str, tuple[Any, str]] = {
     "succeeded": (None, "succeeded"),
     "drop": (Drop(), "succeeded"),
-    "retry": (Retry(after=3_000), "pending"),
+    "retry": (Retry(delay=3_000), "pending"),
     "snooze": (Snooze(3_000), "pending"),
     "dead": (Dead("no"), "dead"),
     "failed": (ValueError(), "pending"),

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from rowlock import App, Context, Lease, QueueTable
-from rowlock.errors import ArgumentError, ConnectionTypeError, EnqueueValueError, NotFound, WrongDatabase
+from rowlock.errors import ArgumentError, ConnectionTypeError, NotFound, WrongDatabase
 from rowlock.testing import TestApp
 from support.databases import Database, SQLite
 from support.django_site import Site, all_drivers
@@ -196,7 +196,7 @@ async def test_each_write_commits_at_once_if_detached_or_alone(writes: Writes, d
             writes.prepare()
             with app.bind(own.raw) if detached else nullcontext():
                 for name in writes.names(is_async=is_async):
-                    with pytest.raises(EnqueueValueError):
+                    with pytest.raises(ArgumentError):
                         await done(writes.call(name, is_async=is_async, connection=own.raw, detached=True))
                     await done(writes.call(name, is_async=is_async, detached=detached))
                     assert name in writes.committed()

@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, BatchEnded, Dead, JobGroup, Retry, Snooze
-from rowlock.errors import DeclarationError, EnqueueValueError, JobFailed, NotFound
+from rowlock.errors import ArgumentError, DeclarationError, JobFailed, NotFound
 from rowlock.features.expiry import sql
 from rowlock.features.expiry.expirer import Expirer
 from rowlock.testing import TestApp
@@ -176,7 +176,7 @@ async def test_a_worker_counts_and_shows_expired_jobs(app_factory: Callable[...,
 @pytest.mark.parametrize("value", [0, -1, "soon", True, datetime(2030, 1, 1), timedelta(days=4_000)])  # noqa: DTZ001
 def test_a_bad_expiry_is_refused(jobs: JobGroup, ping: Any, value: Any) -> None:
     # contract: E11
-    with pytest.raises(EnqueueValueError, match="expires"):
+    with pytest.raises(ArgumentError, match="expires"):
         ping.using(expires=value)
     with pytest.raises(DeclarationError, match="expires"):
         jobs.job(**THRICE, name="other", expires=value)(ping.handler)
@@ -195,9 +195,9 @@ def test_a_job_that_expires_before_it_is_due_is_refused(t: TestApp, jobs: JobGro
         {"delay": 61, "expires": soon},
         {"run_at": later, "expires": soon},
     ):
-        with pytest.raises(EnqueueValueError, match="could never run"):
+        with pytest.raises(ArgumentError, match="could never run"):
             t.app.enqueue_many([ping.prepare(), send.using(**options).prepare()])
-    with pytest.raises(EnqueueValueError, match="could never run"), t.app.batch(then=send.using(delay="1d").prepare()):
+    with pytest.raises(ArgumentError, match="could never run"), t.app.batch(then=send.using(delay="1d").prepare()):
         pass
     send.using(delay=119).enqueue()
     send.using(run_at=soon).enqueue()

@@ -54,7 +54,7 @@ def test_explain_names_the_failure_before_a_retry(table: JobTable) -> None:  # c
 def test_explain_names_the_holder_of_a_running_job(table: JobTable) -> None:  # contract: H4
     [hold] = table.running(claimed_by="host:1")
     found = why(table, hold.id)
-    assert (found.reason, found.facts["holder"]) == (Reason.HELD, "host:1")
+    assert (found.reason, found.facts["holder"]) == (Reason.RUNNING, "host:1")
     assert found.facts["until"] == table.now() + timedelta(minutes=1)
 
 

@@ -145,7 +145,7 @@ def test_the_session_reads_in_a_steps_transaction_and_writes_after_it(site: Site
     # contract: U4
     @site.jobs.job
     def order(ctx: Context) -> None:
-        ctx.transaction("write", lambda: ctx.session().add(Note(id=Note.query.count())))
+        ctx.transaction("write", lambda: ctx.session.add(Note(id=Note.query.count())))
         db.session.add(Note(id=2))
         ctx.step("commit", db.session.commit)
 
@@ -158,7 +158,7 @@ def test_a_read_in_a_steps_transaction_flushes_no_earlier_change(site: Site, dat
     @site.jobs.job
     def order(ctx: Context) -> None:
         db.session.add(Note(id=5))
-        ctx.transaction("write", lambda: ctx.session().add(Note(id=Note.query.count())))
+        ctx.transaction("write", lambda: ctx.session.add(Note(id=Note.query.count())))
         assert db.session.autoflush
         db.session.commit()
 
@@ -185,7 +185,7 @@ def test_an_outcome_after_a_failed_flush_counts(site: Site, database: Database) 
         try:
             db.session.commit()
         except sa.exc.IntegrityError:
-            raise (Retry(after=0.01) if ctx.attempt == 1 else Dead("duplicate")) from None
+            raise (Retry(delay=0.01) if ctx.attempt == 1 else Dead("duplicate")) from None
 
     site.create_app(database.sync_url)
     id = write.enqueue().id

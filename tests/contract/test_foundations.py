@@ -132,7 +132,7 @@ def test_declaring_a_subscription_opens_no_database(tmp_path: Path) -> None:
     columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("locked_until", sa.DateTime)
     table = sa.Table("report", sa.MetaData(), *columns)
     app.subscribe(QueueTable(table, id="id", lease="locked_until", claim=Lease()))(nothing)
-    app.validate()
+    app._check_start()
     assert list(tmp_path.iterdir()) == []
 
 

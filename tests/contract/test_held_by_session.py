@@ -24,7 +24,7 @@ PERFORMANCE_SCHEMA = sa.text("SELECT @@performance_schema")
 async def test_the_session_is_named(  # contract: O8
     app_factory: Callable[..., App], database: Database, engine: sa.Engine, holds: str
 ) -> None:
-    live = Live(app_factory, database, enqueue_wait_ms=100)
+    live = Live(app_factory, database, lock_wait_ms=100)
 
     @live.jobs.job(name="work", max_attempts=2, timeout=30, **({"lock": "one"} if holds == "limit_lock" else {}))
     async def work() -> None: ...

@@ -259,7 +259,7 @@ def test_a_dead_workers_job_in_an_idle_schema_does_not_wait_for_its_lease(
 def test_a_locked_table_stops_neither_its_group_nor_other_work_of_its_schema(
     make: Make, database: Database, dialect: str
 ) -> None:
-    web, program = make(2), make(2, enqueue_wait_ms=100)
+    web, program = make(2), make(2, lock_wait_ms=100)
     locked, other = web.names
     with program.app.worker_thread():
         with Blocker(database) as blocker:
@@ -299,7 +299,7 @@ def one_patient_permit(monkeypatch: pytest.MonkeyPatch) -> None:
 @POSTGRESQL
 @pytest.mark.usefixtures("one_patient_permit")
 def test_a_claim_does_not_queue_behind_upkeep(make: Make, database: Database) -> None:
-    web, program = make(2), make(2, enqueue_wait_ms=60_000)
+    web, program = make(2), make(2, lock_wait_ms=60_000)
     slow, other = web.names
     web.note.using(schema=slow, delay="1d").enqueue("is announced")
     with Blocker(database) as blocker:
@@ -314,7 +314,7 @@ def test_a_claim_does_not_queue_behind_upkeep(make: Make, database: Database) ->
 @POSTGRESQL
 @pytest.mark.usefixtures("one_patient_permit")
 def test_a_cancel_does_not_queue_behind_upkeep(make: Make, database: Database) -> None:
-    web, program = make(2), make(2, enqueue_wait_ms=60_000)
+    web, program = make(2), make(2, lock_wait_ms=60_000)
     slow, other = web.names
 
     async def hang() -> None:
@@ -338,7 +338,7 @@ def test_a_cancel_does_not_queue_behind_upkeep(make: Make, database: Database) -
 @pytest.mark.rest
 @pytest.mark.usefixtures("one_patient_permit")
 def test_a_schema_does_not_wait_for_the_locked_ones_of_its_group(make: Make, database: Database, dialect: str) -> None:
-    web, program = make(3), make(3, enqueue_wait_ms=60_000)
+    web, program = make(3), make(3, lock_wait_ms=60_000)
     *locked, other = web.names
     with program.app.worker_thread(), Blocker(database) as blocker:
         mode = "" if dialect == "postgresql" else "WRITE"
@@ -355,7 +355,7 @@ def test_a_schema_does_not_wait_for_the_locked_ones_of_its_group(make: Make, dat
 def test_a_shutdown_does_not_wait_for_the_polls_of_locked_schemas(
     make: Make, database: Database, retires: bool
 ) -> None:
-    program = make(2, runtime={"shutdown_ms": 300_000}, enqueue_wait_ms=60_000)
+    program = make(2, runtime={"shutdown_ms": 300_000}, lock_wait_ms=60_000)
     with Blocker(database) as blocker:
         with program.app.worker_thread():
             [worker] = workers(program.app)

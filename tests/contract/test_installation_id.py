@@ -100,7 +100,7 @@ async def test_a_file_without_tables_says_so_while_the_caller_writes_to_it(
 ) -> None:
     # contract: S1, Z1
     app = app_factory(
-        migrate=False, settings={"database": {"default": {"url": database.url}}, "job": {"enqueue_wait_ms": 50}}
+        migrate=False, settings={"database": {"default": {"url": database.url}}, "job": {"lock_wait_ms": 50}}
     )
 
     @app.job(max_attempts=1, timeout=1, name="j")

@@ -117,7 +117,7 @@ def test_rerun_copies_the_job_and_respects_its_key(app: App, engine: sa.Engine) 
     with engine.begin() as conn:
         [new] = app.jobs.rerun(id, connection=conn).new_ids
     copy = app.jobs.get(new)
-    for name in ("job", "fingerprint", "key", "queue", "priority", "lock_name", "headers", "timeout_ms"):
+    for name in ("job", "fingerprint", "key", "queue", "priority", "lock_name", "headers", "timeout"):
         assert getattr(copy, name) == getattr(original, name)
     assert (copy.state, copy.attempt, app.jobs.payload(new)) == ("pending", 0, app.jobs.payload(id))
     with pytest.raises(KeyTaken):

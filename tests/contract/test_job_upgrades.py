@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from rowlock import App, Enqueued, JobGroup, State
 from rowlock.errors import DeclarationError
 from rowlock.store import schema
+from support.signatures import taking
 from support.story import all_on_sqlite
 from support.waiting import wait_until
 
@@ -108,7 +109,7 @@ def announced(app: App) -> set[tuple[str, str]]:
 def test_each_earlier_input_is_upgraded_to_the_current_type(version: Callable[..., Version]) -> None:
     # contract: J10
     first, second = version(V1), version(V2)
-    third = version(V3, accepts=((V1, from_1), (V2, to_3)))
+    third = version(V3, accepts=[taking(V1, from_1), taking(V2, to_3)])
     made = [
         first.job.enqueue(V1("a")),
         second.job.enqueue(V2("b", 7)),
@@ -125,8 +126,8 @@ def test_each_earlier_input_is_upgraded_to_the_current_type(version: Callable[..
 def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[..., Version]) -> None:
     # contract: J10, S7
     # A Parcel can be converted to version 2, and that to 3. But it fits neither, so version 3 doesn't accept it.
-    first, second = version(Parcel), version(V2, accepts=((Parcel, lambda old: V2("a", old.weight)),))
-    third = version(V3, accepts=((V2, to_3),))
+    first, second = version(Parcel), version(V2, accepts=[taking(Parcel, lambda old: V2("a", old.weight))])
+    third = version(V3, accepts=[taking(V2, to_3)])
     old, newer = first.job.enqueue(Parcel(2)), second.job.enqueue(V2("b"))
     with third.app.worker_thread():
         third.ends(newer)
@@ -139,7 +140,7 @@ def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[...
 @pytest.mark.sql
 def test_accepted_fingerprints_are_announced_for_each_name(version: Callable[..., Version]) -> None:
     # contract: J10, S7, J4
-    third = version(V3, name="print.new", aliases=("print", "press"), accepts=((V1, from_1), (V2, to_3)))
+    third = version(V3, name="print.new", aliases=("print", "press"), accepts=[taking(V1, from_1), taking(V2, to_3)])
     fingerprints = set(third.job._fingerprints)
     assert len(fingerprints) == 3
     assert fingerprints > {version(V1).job._parameters.fingerprint, version(V2).job._parameters.fingerprint}
@@ -155,7 +156,7 @@ def test_an_upgrade_that_raises_spends_attempts_and_no_other_record(version: Cal
             raise ValueError("S3CR3T")
         return to_2(old)
 
-    first, second = version(V1), version(V2, accepts=((V1, refuse),))
+    first, second = version(V1), version(V2, accepts=[taking(V1, refuse)])
     bad, good = first.job.enqueue(V1("bad")), first.job.enqueue(V1("good"))
     with second.app.worker_thread():
         second.ends(bad, State.DEAD)
@@ -169,7 +170,7 @@ def test_an_upgrade_that_raises_spends_attempts_and_no_other_record(version: Cal
 def test_an_upgrade_to_a_wrong_type_fails_the_attempt(version: Callable[..., Version]) -> None:
     # contract: J10
     wrong: Any = lambda old: {"name": old.name}  # noqa: E731 - as a user writes it
-    first, second = version(V1), version(V2, accepts=((V1, wrong),))
+    first, second = version(V1), version(V2, accepts=[taking(V1, wrong)])
     made = first.job.enqueue(V1("a"))
     with second.app.worker_thread():
         second.ends(made, State.DEAD)
@@ -180,7 +181,7 @@ def test_an_upgrade_to_a_wrong_type_fails_the_attempt(version: Callable[..., Ver
 
 def test_a_job_with_an_earlier_input_still_holds_its_key(version: Callable[..., Version]) -> None:
     # contract: J10, E4
-    first, second = version(V1), version(V2, accepts=((V1, to_2),))
+    first, second = version(V1), version(V2, accepts=[taking(V1, to_2)])
     made = first.job.using(key="k").enqueue(V1("a"))
     assert second.job.using(key="k").enqueue(V2("b")) == Enqueued(made.id, False, State.PENDING)
     assert second.job.enqueue_many([second.job.using(key="k").prepare(V2("b"))]) == [
@@ -379,7 +380,7 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
         row = connection.execute(sa.select(schema.job).where(schema.job.c.id == stray.id)).one()
     assert (row.payload, row.error_summary) == (old.job.prepare(example(before)).request.payload, None)
     # The version hook: a program that accepts the earlier input gives it back and runs it.
-    knowing = version(after, accepts=((before, lambda _: example(after)),))
+    knowing = version(after, accepts=[taking(before, lambda _: example(after))])
     assert knowing.app.jobs.replay(stray.id, runnable=True).count == 1
     with knowing.app.worker_thread():
         knowing.ends(stray)
@@ -419,8 +420,10 @@ class Render:
     video: int
     codec: str = "av1"
 
+def signature(input: Render) -> None: ...
+
 jobs = JobGroup()
-render = jobs.declare("media.render", input=Render, max_attempts=4, timeout=600, queue="media", priority=7)
+render = jobs.declare("media.render", signature=signature, max_attempts=4, timeout=600, queue="media", priority=7)
 """
 HANDLERS = """
 import {heavy}
@@ -504,9 +507,9 @@ def test_a_program_that_only_enqueues_imports_no_handler(
     assert {heavy, handlers} & set(told["modules"]) == set()
     assert told["refused"] == "EncodeError"  # typed, also where no type checker looked
     found = app.jobs.get(told["ids"][0])
-    assert (found.max_attempts, found.timeout_ms, found.queue, found.priority, found.key) == (
+    assert (found.max_attempts, found.timeout.seconds, found.queue, found.priority, found.key) == (
         4,
-        600_000,
+        600,
         "media",
         7,
         "k",
@@ -540,7 +543,7 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
 def test_a_declared_job_has_no_handler_to_call(version: Callable[..., Version]) -> None:
     # contract: J8, J2
     own = version(V1)
-    declared: Any = own.jobs.declare("media.render", input=V2, max_attempts=3, timeout=5)
+    declared: Any = own.jobs.declare("media.render", signature=taking(V2), max_attempts=3, timeout=5)
     with pytest.raises(DeclarationError, match=r"media\.render"):
         declared.handler(V2("a"))
     with pytest.raises(TypeError, match="enqueue"):

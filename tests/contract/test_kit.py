@@ -288,7 +288,7 @@ def test_a_worker_timeout_reports_unfinished_work(news: News) -> None:
 
 def test_outcomes_are_those_of_production(news: News, opened: Opened) -> None:
     # contract: X1, R6
-    answers = iter([Snooze(60), Retry(after=60), Retry(), Dead("enough")])
+    answers = iter([Snooze(60), Retry(delay=60), Retry(), Dead("enough")])
 
     @news.jobs.job(max_attempts=4, timeout=30, name="answers")
     def answer(ctx: Context) -> Snooze | Retry | Dead:
@@ -369,7 +369,7 @@ def test_time_that_passes_in_a_handler_times_it_out(news: News, opened: Opened, 
         assert t.drain() == 1
         slow.enqueue(Article(60))
         assert t.drain() == 1
-        assert news.ran == [(59, False, None), (60, True, StopReason.DEADLINE)]
+        assert news.ran == [(59, False, None), (60, True, StopReason.TIMEOUT)]
         t.assert_enqueued(slow, where={"id": 59}, state="succeeded")
         [late] = t.assert_enqueued(slow, where={"id": 60}, state="pending")
         assert (late.record.error_category, late.record.run_at) == ("timed_out", t.now + timedelta(seconds=1))

@@ -81,9 +81,9 @@ def test_a_handler_that_checks_first_or_is_transactional_passes(shop: Shop) -> N
 
     @shop.jobs.job(max_attempts=3, timeout=30, name="joins", transactional=True)
     def joins(order: int, ctx: Context) -> None:
-        ctx.session().add(Receipt(number=order))
-        ctx.session().flush()
-        ctx.session().add(Receipt(number=order + 1))
+        ctx.session.add(Receipt(number=order))
+        ctx.session.flush()
+        ctx.session.add(Receipt(number=order + 1))
 
     assert_idempotent(looks, 7, shop.receipts)
     assert_idempotent(joins, 8, shop.receipts)

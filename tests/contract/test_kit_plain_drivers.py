@@ -16,7 +16,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from rowlock import App
-from rowlock.errors import KitValueError
+from rowlock.errors import ArgumentError
 from rowlock.testing import TestApp
 from support import pages
 from support.databases import Database
@@ -68,5 +68,5 @@ def test_a_drain_uses_the_lifespans_loop_only_while_it_is_open(app: App, databas
 
 def test_a_plain_connection_is_refused_with_advice() -> None:
     # contract: Z1
-    with closing(sqlite3.connect(":memory:")) as raw, pytest.raises(KitValueError, match=r"sqlite3\.Connection.*URL"):
+    with closing(sqlite3.connect(":memory:")) as raw, pytest.raises(ArgumentError, match=r"sqlite3\.Connection.*URL"):
         TestApp(App("sqlite:///unused.db"), connection=raw).__enter__()

@@ -17,6 +17,7 @@ from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce, block_unknown
 from rowlock.store.types import JobVersion
 from support.jobtable import FINGERPRINT, JobTable
+from support.signatures import taking
 from support.waiting import wait_until
 
 HOUR_MS = 3_600_000
@@ -60,7 +61,7 @@ def test_a_worker_announces_its_names_and_its_declared_jobs(
     app_factory: Callable[..., App], database_url: str
 ) -> None:  # contract: S7, J8
     jobs = post(aliases=("mail",))
-    jobs.declare("media.render", input=Letter, max_attempts=1, timeout=1)
+    jobs.declare("media.render", signature=taking(Letter), max_attempts=1, timeout=1)
     app = app_factory(jobs, settings=settings(database_url))
     with app.worker_thread():
         wait_until(lambda: set(announced(app)) == {"post", "mail", "media.render"})

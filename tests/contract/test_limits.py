@@ -348,7 +348,7 @@ def test_an_unknown_limit_is_refused_before_any_record(app: App, jobs: JobGroup)
     with pytest.raises(DeclarationError, match=r"no limit 'partners' \(did you mean partner"):
         misspelt.enqueue(1)
     with pytest.raises(StartRefused, match=r"`per` is '{client}', but the job has only .*customer"):
-        app.validate()
+        app._check_start()
     with pytest.raises(DeclarationError, match="already declared"):
         app.limit("partner", concurrency=5)
     with pytest.raises(DeclarationError, match="colon"):

@@ -85,7 +85,7 @@ def fail_once(ctx: Context) -> None:
 ENDS: dict[str, Callable[[Context], Any]] = {
     "ack": lambda ctx: None,
     "retry": lambda ctx: Retry() if ctx.attempt == 1 else None,
-    "later": lambda ctx: Retry(after=0.05) if ctx.attempt == 1 else None,
+    "later": lambda ctx: Retry(delay=0.05) if ctx.attempt == 1 else None,
     "fails": fail_once,
     "dead": lambda ctx: Dead("no"),
     "too long": lambda ctx: hang_until_timeout() if ctx.attempt == 1 else None,

@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, JobGroup, Retry
-from rowlock.errors import DatabaseUnavailable, DeclarationError, EnqueueValueError
+from rowlock.errors import ArgumentError, DatabaseUnavailable, DeclarationError
 from rowlock.model.settlement import State
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
@@ -195,7 +195,7 @@ def test_a_record_that_waits_for_its_retry_has_no_lock(case: TestApp, jobs: JobG
     @jobs.job(**POLICY, lock="one")
     def work(number: int) -> Retry | None:
         ran.append(number)
-        return Retry(after=60) if ran == [1] else None
+        return Retry(delay=60) if ran == [1] else None
 
     work.enqueue_many([1, 2])
     assert case.drain() == 2
@@ -402,11 +402,11 @@ def test_a_wrong_lock_is_refused_at_the_enqueue(case: TestApp, jobs: JobGroup) -
     def work(name: str) -> None: ...
 
     for name in ("", "x" * 1_025):
-        with pytest.raises(EnqueueValueError, match="lock"):
+        with pytest.raises(ArgumentError, match="lock"):
             work.enqueue(name)
-    with pytest.raises(EnqueueValueError, match="lock"):
+    with pytest.raises(ArgumentError, match="lock"):
         work.using(lock=" ").enqueue("a")
-    with pytest.raises(EnqueueValueError, match="placeholders work only in the job's declaration"):
+    with pytest.raises(ArgumentError, match="placeholders work only in the job's declaration"):
         work.using(lock="{name}").enqueue("a")
     assert case.jobs.list().items == []
 

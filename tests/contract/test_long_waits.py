@@ -79,7 +79,7 @@ def test_a_cancel_says_that_a_successor_still_runs(
 ) -> None:  # contract: O4
     @jobs.job(name="flaky", max_attempts=3, timeout=5)
     def flaky() -> Retry:
-        return Retry(after="6h")
+        return Retry(delay="6h")
 
     app = app_factory(jobs)
     monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)

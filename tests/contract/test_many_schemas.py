@@ -180,7 +180,7 @@ def test_a_blocked_claim_neither_keeps_nor_exceeds_the_slots(
     make_app: MakeApp, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slot_pool, "RESERVATION_S", 0.05)
-    app = make_app(job={"workers": 1, "enqueue_wait_ms": 60_000})
+    app = make_app(job={"workers": 1, "lock_wait_ms": 60_000})
     started, release = list[tuple[str | None, int]](), threading.Event()
 
     @app.job(name="hold")
@@ -245,7 +245,7 @@ def test_a_broken_schema_hides_no_other_from_metrics_and_status(make_app: MakeAp
 def test_a_locked_schema_hides_no_other_from_metrics_and_status(
     make_app: MakeApp, names: list[str], engine: sa.Engine
 ) -> None:
-    app, (a, b) = make_app(job={"enqueue_wait_ms": 100}), names
+    app, (a, b) = make_app(job={"lock_wait_ms": 100}), names
     with ThreadPoolExecutor() as threads, engine.connect() as conn:
         conn.exec_driver_sql(f"LOCK TABLE {a}.rowlock_job" + ("" if engine.name == "postgresql" else " WRITE"))
         try:

@@ -14,7 +14,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.errors import NotMigrated, SchemaTooNew
+from rowlock.errors import NotMigrated, TablesTooNew
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.dialects.ddl import Index
@@ -177,7 +177,7 @@ async def test_an_older_version_continues_unless_a_migration_breaks_it(
     app.migrate()
     monkeypatch.setattr(migrations, "MIGRATIONS", older)
     for function in (migrations.verify, migrations.migrate):
-        with pytest.raises(SchemaTooNew, match=r"'cleanup'.*Upgrade the rowlock package"):
+        with pytest.raises(TablesTooNew, match=r"'cleanup'.*Upgrade the rowlock package"):
             db.run(function)
 
 

@@ -10,6 +10,7 @@ import pytest
 from rowlock import App, Context, Enqueued, JobGroup, Retry, State
 from rowlock.errors import DeclarationError, EncodeError, InvalidState
 from rowlock.testing import TestApp
+from support.signatures import taking
 from support.waiting import wait_until
 
 
@@ -78,7 +79,7 @@ def test_a_job_that_enqueues_its_own_key_gets_a_warning(app, caplog):
 
 
 def test_every_enqueue_can_be_patched_in_one_place(app):
-    job = app.declare("mail", input=int)
+    job = app.declare("mail", signature=taking(int))
     with mock.patch.object(app, "enqueue_many", return_value=[Enqueued(1, True, State.PENDING)]) as enqueue:
         job.enqueue(1), job.using(queue="a").enqueue(2), job.enqueue_many([3])
     assert enqueue.call_count == 3

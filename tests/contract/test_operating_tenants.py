@@ -491,7 +491,7 @@ def test_a_missing_and_a_locked_schema_hide_no_other(
     app_factory: Callable[..., App], database: Database, engine: sa.Engine, cli_of: Callable[[App], Cli]
 ) -> None:  # contract: V6
     missing, locked, good = names = [f"{database.parsed.database}{each}" for each in "abc"]
-    settings = {"database": {"default": {"url": database.url, "schemas": names}}, "job": {"enqueue_wait_ms": 100}}
+    settings = {"database": {"default": {"url": database.url, "schemas": names}}, "job": {"lock_wait_ms": 100}}
     app, is_postgresql = app_factory(settings=settings, max_attempts=1, timeout=30), engine.name == "postgresql"
 
     @app.job(name="shop.charge")

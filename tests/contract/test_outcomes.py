@@ -17,8 +17,7 @@ from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
 from support.jobtable import NOON
 
-OUTCOME_ERROR = "rowlock.errors.OutcomeError"
-OUTCOME_TYPE_ERROR = "rowlock.errors.OutcomeError"
+OUTCOME_ERROR = "rowlock.errors.ArgumentError"
 
 
 @dataclass(frozen=True)
@@ -51,11 +50,11 @@ def an_absurd_delay() -> Any:
 
 
 def a_negative_delay() -> Any:
-    return Retry(after=-1)
+    return Retry(delay=-1)
 
 
 def a_naive_instant() -> Any:
-    return Retry(at=datetime(2030, 1, 1))  # noqa: DTZ001 - the point
+    return Retry(run_at=datetime(2030, 1, 1))  # noqa: DTZ001 - the point
 
 
 def boom() -> Any:
@@ -86,15 +85,15 @@ FIRST: dict[str, tuple[Callable[[], Any], Expected]] = {
     "nothing": (lambda: None, Expected("succeeded", 1)),
     "succeeded": (Ack, Expected("succeeded", 1)),
     "drop": (Drop, Expected("succeeded", 1)),
-    "retry after": (lambda: Retry(after=60), Expected("pending", 1, 60)),
+    "retry after": (lambda: Retry(delay=60), Expected("pending", 1, 60)),
     "retry after a timedelta": (lambda: Retry(timedelta(minutes=2)), Expected("pending", 1, 120)),
-    "retry at": (lambda: Retry(at=NOON + timedelta(days=1)), Expected("pending", 1, 86_400)),
+    "retry at": (lambda: Retry(run_at=NOON + timedelta(days=1)), Expected("pending", 1, 86_400)),
     "own retry": (LaterOn, Expected("pending", 1, 30)),
     "snooze": (lambda: Snooze(45), Expected("pending", 0, 45)),
     "dead": (lambda: Dead("card refused"), Expected("dead", 1, None, "rejected", None, "card refused")),
     "dead without a word": (lambda: Dead(""), Expected("dead", 1, None, "rejected")),
     "a number": (no_number, Expected("succeeded", 1)),
-    "a class": (lambda: Retry, failed(OUTCOME_TYPE_ERROR)),
+    "a class": (lambda: Retry, failed(OUTCOME_ERROR)),
     "an absurd delay": (an_absurd_delay, failed(OUTCOME_ERROR)),
     "a negative delay": (a_negative_delay, failed(OUTCOME_ERROR)),
     "a naive instant": (a_naive_instant, failed(OUTCOME_ERROR)),
@@ -113,7 +112,7 @@ LAST: dict[str, Expected] = {
     "dead": FIRST["dead"][1],
     "dead without a word": FIRST["dead without a word"][1],
     "a number": Expected("succeeded", 1),
-    "a class": Expected("dead", 1, None, "failed", OUTCOME_TYPE_ERROR),
+    "a class": Expected("dead", 1, None, "failed", OUTCOME_ERROR),
     "an absurd delay": Expected("dead", 1, None, "failed", OUTCOME_ERROR),
     "a negative delay": Expected("dead", 1, None, "failed", OUTCOME_ERROR),
     "a naive instant": Expected("dead", 1, None, "failed", OUTCOME_ERROR),

@@ -223,7 +223,7 @@ async def test_a_worker_replaces_connections_that_all_go_silent(
 @pytest.mark.rest
 async def test_locked_tables_stop_no_job_and_no_cancel(web: Program, proxy: Proxy, database: Database) -> None:
     # contract: K3 O4
-    program = Program(proxy.url, enqueue_wait_ms=1000)
+    program = Program(proxy.url, lock_wait_ms=1000)
     tables = [f"rowlock_{name}" for name in ("debounce", "schedule", "worker")]
     lock = "LOCK TABLE " + ", ".join(each if database.dialect == "postgresql" else f"{each} WRITE" for each in tables)
     async with program.app.worker():

@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import AdvisoryLock, App, QueueTable, RowLock
-from rowlock.errors import DatabaseUnavailable, EnqueueBusy
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable
 from rowlock.store.connections import engines, operation, pool
 from rowlock.store.jobs.insert import Insertion
 from rowlock.worker.monitoring import outage
@@ -135,7 +135,7 @@ def test_a_write_is_repeated_after_an_idle_timeout(app: App) -> None:  # contrac
 @pytest.mark.parametrize("how", ["sync", "async", "past its timeout", "on the event loop"])
 def test_a_write_waits_for_a_lock(migrated_database: Database, how: str) -> None:  # contract: C8
     timeout = 0.5 if how == "past its timeout" else 120
-    app = App(migrated_database.url, max_attempts=1, timeout=timeout, settings={"job": {"enqueue_wait_ms": 100}})
+    app = App(migrated_database.url, max_attempts=1, timeout=timeout, settings={"job": {"lock_wait_ms": 100}})
     db, tries, ends = app.databases["default"], list[object](), list[str]()
     update = "UPDATE stock SET id = id"
 
@@ -147,7 +147,7 @@ def test_a_write_waits_for_a_lock(migrated_database: Database, how: str) -> None
         try:
             operation.run(db, operation.atomically(db, write))
             ends.append("written")
-        except EnqueueBusy:
+        except DatabaseBusy:
             ends.append("busy")
 
     async def awaiting() -> None:
@@ -174,7 +174,7 @@ def test_a_write_waits_for_a_lock(migrated_database: Database, how: str) -> None
 def test_an_enqueue_that_has_waited_for_a_key_finds_its_duplicate(
     migrated_database: Database, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: C8, E4
-    app = App(migrated_database.url, max_attempts=1, timeout=120, settings={"job": {"enqueue_wait_ms": 500}})
+    app = App(migrated_database.url, max_attempts=1, timeout=120, settings={"job": {"lock_wait_ms": 500}})
     inserts, ends, insert = list[object](), list[object](), Insertion._insert_keyed
 
     @app.job(queue="other")
@@ -184,7 +184,7 @@ def test_an_enqueue_that_has_waited_for_a_key_finds_its_duplicate(
     def parent() -> None:
         try:
             ends.append(child.using(key="k").enqueue().id)
-        except EnqueueBusy as error:
+        except DatabaseBusy as error:
             ends.append(error)
 
     with app.worker_thread():

@@ -18,12 +18,13 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from rowlock import App, JobGroup, Retry, SafeError, State
-from rowlock.errors import DeclarationError, EncodeError, EnqueueValueError
+from rowlock.errors import ArgumentError, DeclarationError, EncodeError
 from rowlock.store import schema
 from rowlock.store.admin import records
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.own import OwnServer
+from support.signatures import taking
 
 pytestmark = pytest.mark.sql("postgresql")
 
@@ -231,7 +232,7 @@ def test_unserializable_types_are_refused_at_declaration(kind: Any) -> None:
     # contract: W2, J5
     holder = dataclass(type("Holder", (), {"__annotations__": {"x": list[kind]}}))
     with pytest.raises(DeclarationError, match=r"\.x"):
-        JobGroup().declare("j", input=holder, max_attempts=1, timeout=1)
+        JobGroup().declare("j", signature=taking(holder), max_attempts=1, timeout=1)
 
 
 BAD = {
@@ -293,7 +294,7 @@ async def test_invalid_strings_outside_the_payload_are_refused_by_every_path(
     options: dict[str, Any] = {"header": {"headers": {"a": text}}, "header's name": {"headers": {text: "a"}}}
     says = "headers" if "header" in option else option
     await made.refused_by_every_path(
-        Texts(), EnqueueValueError, f"{says} .*(NUL|surrogate)", **options.get(option, {option: text})
+        Texts(), ArgumentError, f"{says} .*(NUL|surrogate)", **options.get(option, {option: text})
     )
 
 
@@ -370,7 +371,7 @@ def test_a_server_that_takes_only_small_statements(
             lambda: take.using(conn).enqueue(large),
             lambda: take.enqueue_many([small, large], connection=conn),
         ):
-            with pytest.raises(EnqueueValueError, match=r"262,144.*max_allowed_packet"):
+            with pytest.raises(ArgumentError, match=r"262,144.*max_allowed_packet"):
                 call()
         # The connection is as good as before; and the same value in each row is written for each row.
         made += take.enqueue_many([small] * 5, connection=conn)

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, RowLock
-from rowlock.errors import EnqueueBusy, SettingsError, StartRefused
+from rowlock.errors import DatabaseBusy, SettingsError, StartRefused
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.process.serve import workers
@@ -193,12 +193,12 @@ async def test_the_wait_for_a_contended_key_is_bounded(pooled_app: Callable[...,
     @jobs.job(max_attempts=1, timeout=30)
     async def works() -> None: ...
 
-    app = pooled_app(jobs, enqueue_wait_ms=200)
+    app = pooled_app(jobs, lock_wait_ms=200)
     with engine.begin() as conn:
         works.using(conn, key="k").enqueue()
-        with pytest.raises(EnqueueBusy):
+        with pytest.raises(DatabaseBusy):
             works.using(key="k").enqueue()
-        with pytest.raises(EnqueueBusy):
+        with pytest.raises(DatabaseBusy):
             await works.using(key="k").aenqueue()
     done = works.using(key="k").enqueue()
     assert not done.created
@@ -312,7 +312,7 @@ def test_a_lock_that_belongs_to_a_session_is_refused_behind_a_pooler(database_ur
     with pytest.raises(
         StartRefused, match=r"subscription 'mail' .* needs its own database session, .* pooler. Use claim=Lease"
     ):
-        app.validate()
+        app._check_start()
 
 
 @POSTGRESQL

@@ -339,7 +339,7 @@ def test_a_retried_row_sorts_after_older_due_rows(live: Live, form: str) -> None
     now = datetime.now(UTC)
     mail.add("a", "b", "c", run_at=now - AN_HOUR)
     with Hand(mail) as hand:
-        for answer in (Retry(), Retry(at=now - 2 * AN_HOUR), Retry(after=0)):
+        for answer in (Retry(), Retry(run_at=now - 2 * AN_HOUR), Retry(delay=0)):
             assert hand.end(hand.take(), Returned(answer)) == [SettleResult.SETTLED]
         assert bodies(hand.take()) == ["a"]
 

@@ -122,7 +122,7 @@ def consumed(queue: Queue, takes: Any, name_of: Callable[[Any], str], **options:
         assert ctx.attempt == seen[name]
         if seen[name] == 1 and name == "fail":
             raise ValueError
-        return {"retry": Retry(after=0.001), "dead": Dead("no")}.get(name) if seen[name] == 1 else None
+        return {"retry": Retry(delay=0.001), "dead": Dead("no")}.get(name) if seen[name] == 1 else None
 
     send.__annotations__["mail"] = takes
     queue.subscribe(max_attempts=3, dead_letter=letters, **options)(send)
@@ -248,7 +248,7 @@ async def test_a_table_without_payload_passes_the_row_to_the_handler(live: Live,
     def send(letter: Letter, ctx: Context) -> None:
         seen.append((letter.to, letter.tries))
         assert isinstance(letter.number, UUID)
-        ctx.session().add(Letter(number=uuid4(), to=f"answer to {letter.to}", sent_at=datetime.now(UTC)))
+        ctx.session.add(Letter(number=uuid4(), to=f"answer to {letter.to}", sent_at=datetime.now(UTC)))
 
     def read(statement: Any) -> Any:
         with live.store.engine().connect() as connection:

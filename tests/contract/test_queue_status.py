@@ -223,7 +223,7 @@ def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engi
         return app
 
     with pytest.raises(StartRefused, match=r"subscription 'mail' \(.*can't tell whether they are done. Set"):
-        served().validate()
+        served()._check_start()
     table.create(engine)
     old, later = (stamp(engine, timedelta(days=days), table.c.run_at) for days in (30, -30))
     states = ({"run_at": later}, {"until": later}, {"processed_at": old}, {})

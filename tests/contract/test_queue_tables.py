@@ -49,11 +49,11 @@ HISTORIES: dict[str, tuple[Acts, list[int], str]] = {
     "dead": ([lambda: Dead("no")], [1], DEAD),
     "dead raised": ([lambda: boom(Dead("no"))], [1], DEAD),
     "retry": ([Retry, lambda: boom(Retry()), Ack], [1, 2, 3], GONE),
-    "retry to the end": ([Retry, lambda: Retry(after=0.001), lambda: boom(Retry())], [1, 2, 3], DEAD),
+    "retry to the end": ([Retry, lambda: Retry(delay=0.001), lambda: boom(Retry())], [1, 2, 3], DEAD),
     "snooze": ([lambda: Snooze(0.001), lambda: boom(Snooze(0)), Retry, lambda: Snooze(0), Ack], [1, 1, 1, 2, 2], GONE),
     "fails": ([lambda: boom(ValueError()), Ack], [1, 2], GONE),
     "fails to the end": ([lambda: boom(ValueError())] * 3, [1, 2, 3], DEAD),
-    "nonsense": ([lambda: 7, lambda: Retry(after=-1), Ack], [1, 2, 3], GONE),
+    "nonsense": ([lambda: 7, lambda: Retry(delay=-1), Ack], [1, 2, 3], GONE),
     "exits": ([lambda: boom(SystemExit(1)), lambda: boom(KeyboardInterrupt()), lambda: None], [1, 2, 3], GONE),
     "too long": ([hang_until_timeout, Ack], [1, 2], GONE),
 }
@@ -122,12 +122,12 @@ async def test_a_row_waits_until_the_requested_time(live: Live, form: str) -> No
     now = datetime.now(UTC)
     at, past = now + timedelta(days=2), now - timedelta(seconds=40)
     answers = {
-        "retry": Retry(after=3600),
-        "at": Retry(at=at),
+        "retry": Retry(delay=3600),
+        "at": Retry(run_at=at),
         "snooze": Snooze(7200),
         "fails": ValueError(),
-        "past": Retry(at=past),
-        "long past": Retry(at=now - timedelta(days=900)),
+        "past": Retry(run_at=past),
+        "long past": Retry(run_at=now - timedelta(days=900)),
     }
     seen: Counter[str] = Counter()
 
@@ -166,7 +166,7 @@ async def test_without_run_at_failures_back_off_locally_and_requested_delays_are
         seen[body] += 1
         if body == "fails":
             raise ValueError
-        return Retry(after=600) if seen[body] < 4 else None
+        return Retry(delay=600) if seen[body] < 4 else None
 
     mail.add("fails", "wishes", "wishes too")
     async with live.worker():

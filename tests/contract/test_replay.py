@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import App, JobGroup, State
-from rowlock.errors import ArgumentError, EnqueueBusy, InvalidState, KeyTaken, NotFound, NotMigrated, WrongDatabase
+from rowlock.errors import ArgumentError, DatabaseBusy, InvalidState, KeyTaken, NotFound, NotMigrated, WrongDatabase
 from rowlock.testing import TestApp
 from rowlock.types import BulkResult, Reason
 from support.databases import Database
@@ -318,7 +318,7 @@ def test_replay_meets_a_concurrent_enqueue_of_its_key(
     with Session(engine) as session, session.begin():
         post.using(session, key="k").enqueue(Letter("b"))
         assert app.jobs.replay(state="dead") == BulkResult(1, 1)
-        with pytest.raises(EnqueueBusy):
+        with pytest.raises(DatabaseBusy):
             app.jobs.replay(old)
         session.rollback()
     assert app.jobs.replay(old) == BulkResult(1, 0)

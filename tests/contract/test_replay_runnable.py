@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import App, JobGroup, State
-from rowlock.errors import ArgumentError, EnqueueBusy, InvalidState, KeyTaken, NotFound, NotMigrated, WrongDatabase
+from rowlock.errors import ArgumentError, DatabaseBusy, InvalidState, KeyTaken, NotFound, NotMigrated, WrongDatabase
 from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable
@@ -158,7 +158,7 @@ def test_it_meets_a_concurrent_enqueue_of_its_key(
     with Session(engine) as session, session.begin():
         post.using(session, key="k").enqueue(Letter("b"))
         assert app.jobs.replay(runnable=True) == BulkResult(1, 1)
-        with pytest.raises(EnqueueBusy):
+        with pytest.raises(DatabaseBusy):
             app.jobs.replay(old, runnable=True)
     assert (table.row(old).state, table.row(free).state) == ("blocked", "pending")
 

@@ -176,8 +176,8 @@ ENDINGS = {
 def test_the_table_of_sessions(shop: Shop, kind: str) -> None:  # contract: L9, U4
     engine = create_async_engine(shop.database.async_url, poolclass=sa.NullPool)
     sessions = {
-        "ctx.session()": (write, Context.session),
-        "ctx.asession()": (awrite, Context.asession),
+        "ctx.session": (write, Context.session.fget),
+        "ctx.asession": (awrite, Context.asession.fget),
         "own": (write, lambda _: shop.session()),
         "scoped": (write, lambda _: shop.session(lambda bind: scoped_session(sessionmaker(bind)))),
         "SQLModel": (write, lambda _: shop.session(sqlmodel.Session)),
@@ -264,7 +264,7 @@ def test_the_table_of_other_spellings(shop: Shop, kind: str, tmp_path: Path) -> 
     def moved_to_the_handlers_session(ctx: Context) -> None:
         with Session(shop.engine) as session:
             session.add(entry := Entry(job=ctx.job))
-        ctx.session().add(entry)
+        ctx.session.add(entry)
 
     @case(QUIET)
     def rolled_back(ctx: Context) -> None:
@@ -494,7 +494,7 @@ def declare_all(shop: Shop, cases: dict[Any, object], *arguments: object) -> dic
 
 
 @ALL_DATABASES
-@pytest.mark.parametrize("get", [Context.session, lambda _: db.session()], ids=["ctx", "flask"])
+@pytest.mark.parametrize("get", [Context.session.fget, lambda _: db.session()], ids=["ctx", "flask"])
 def test_closing_the_handlers_session_keeps_its_changes(shop: Shop, get: Any) -> None:
     # contract: L9
     def in_except(ctx: Context) -> None:
@@ -515,7 +515,9 @@ def test_closing_the_handlers_session_keeps_its_changes(shop: Shop, get: Any) ->
             write(get, "with", ctx)
 
     def failed_block(ctx: Context) -> None:
-        write(get, "" if get is Context.session else "commit", ctx)  # Flask's session rolls back to its last commit
+        write(
+            get, "" if get is Context.session.fget else "commit", ctx
+        )  # Flask's session rolls back to its last commit
         with suppress(KeyError), get(ctx) as session:
             session.add(Entry(job=ctx.job))
             raise KeyError
@@ -593,12 +595,12 @@ def test_only_a_certain_loss_fails_the_attempt(shop: Shop) -> None:  # noqa: C90
     def merged(ctx: Context) -> None:
         with Session(shop.engine) as session:
             session.add(entry := Entry(job=ctx.job))
-            ctx.session().merge(entry)
+            ctx.session.merge(entry)
 
     def merged_after_close(ctx: Context) -> None:
         with Session(shop.engine) as session:
             session.add(entry := Entry(job=ctx.job))
-        ctx.session().merge(entry)
+        ctx.session.merge(entry)
 
     def crashed(ctx: Context) -> None:
         if ctx.attempt == 1:
@@ -617,10 +619,10 @@ def test_only_a_certain_loss_fails_the_attempt(shop: Shop) -> None:  # noqa: C90
         await asyncio.create_task(async_left_open(ctx))
 
     async def own_block_in_savepoint(ctx: Context) -> None:
-        async with ctx.asession().begin_nested():
-            await awrite(Context.asession, "with", ctx)
+        async with ctx.asession.begin_nested():
+            await awrite(Context.asession.fget, "with", ctx)
         with suppress(KeyError):
-            async with ctx.asession() as session:
+            async with ctx.asession as session:
                 session.add(Entry(job=ctx.job))
                 raise KeyError
 
@@ -673,7 +675,7 @@ async def test_concurrent_handlers_answer_for_their_own_sessions(shop: Shop) -> 
     engine, both = create_async_engine(shop.database.async_url, poolclass=sa.NullPool), asyncio.Barrier(2)
 
     async def handler(ctx: Context) -> None:
-        session = AsyncSession(engine) if ctx.job == "wrong" else ctx.asession()
+        session = AsyncSession(engine) if ctx.job == "wrong" else ctx.asession
         session.add(Entry(job=ctx.job))
         await asyncio.wait_for(both.wait(), BOUND)
 

@@ -472,7 +472,7 @@ async def test_every_loop_survives_a_stall(  # contract: K2
     """While the server is frozen, each loop ends its rounds. Afterwards all work is done, and the worker is healthy."""
     if "transactional" in kind and not database.server:
         pytest.skip("the handler holds SQLite's write lock")
-    async with stalling(app_factory, database, enqueue_wait_ms=100 if database.dialect == "sqlite" else 2000) as (
+    async with stalling(app_factory, database, lock_wait_ms=100 if database.dialect == "sqlite" else 2000) as (
         live,
         proxy,
     ):

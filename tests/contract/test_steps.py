@@ -699,7 +699,7 @@ def test_a_wake_up_between_the_last_look_and_the_settlement_is_not_lost(
 
 async def test_a_live_worker_leaves_no_job_asleep(app_factory: Callable[..., App], database: Database) -> None:
     # contract: U9, U10
-    live, ended = Live(app_factory, database, workers=8, enqueue_wait_ms=30_000), list[int]()
+    live, ended = Live(app_factory, database, workers=8, lock_wait_ms=30_000), list[int]()
 
     @live.jobs.job(max_attempts=1, timeout=30, keep_result="1h", name="double")
     async def double(n: int) -> int:

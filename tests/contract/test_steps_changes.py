@@ -311,7 +311,7 @@ def test_a_new_run_gets_the_declared_attempts_and_timeout(shop: Shop) -> None:  
     id = endless.enqueue().id
     shop.execute("UPDATE rowlock_job SET max_attempts = 1, timeout_ms = 40000")
     shop.run(id, 2)
-    assert (shop.t.jobs.get(id).max_attempts, shop.t.jobs.get(id).timeout_ms) == (7, 50_000)
+    assert (shop.t.jobs.get(id).max_attempts, shop.t.jobs.get(id).timeout.total_seconds()) == (7, 50)
 
 
 def test_a_parallel_step_that_is_renamed_runs_again_unless_it_is_patched(shop: Shop) -> None:  # contract: U12, U23

@@ -114,7 +114,7 @@ def test_a_failure_has_its_class_and_no_cause_in_every_attempt(shop: Shop, metho
     assert shop.calls == [(f"{__name__}.CardDeclined", None, None)] * 2
 
 
-@pytest.mark.parametrize("own", [RuntimeError(), Retry(after=1)], ids=["error", "retry"])
+@pytest.mark.parametrize("own", [RuntimeError(), Retry(delay=1)], ids=["error", "retry"])
 def test_only_a_replay_repeats_a_step_whose_failure_became_another_error(shop: Shop, own: Exception) -> None:
     # contract: U5, U12
     def charge() -> None:
@@ -138,7 +138,7 @@ def test_only_a_replay_repeats_a_step_whose_failure_became_another_error(shop: S
 
 
 @only_logic
-@pytest.mark.parametrize("ship", [lambda: raise_(Retry(after=30)), lambda: Retry(after=30)], ids=["raised", "returned"])
+@pytest.mark.parametrize("ship", [lambda: raise_(Retry(delay=30)), lambda: Retry(delay=30)], ids=["raised", "returned"])
 def test_a_retry_on_the_last_attempt_is_a_final_failure(shop: Shop, ship: Callable[[], Any]) -> None:  # contract: U5
     @shop.job()
     def order(ctx: Context, catches: bool) -> None:

@@ -141,7 +141,7 @@ async def test_a_given_lease_that_is_too_short_refuses_the_start(
         lenient, strict = (Live(app_factory, database, strict=each, **settings) for each in (False, True))
         for live in lenient, strict:
             live.jobs.job(max_attempts=1, timeout=30, **options)(report)
-        lenient.app.validate()
+        lenient.app._check_start()
         with pytest.raises(StartRefused, match="its lease of 30 s doesn't cover its timeout of 30 s"):
             async with strict.worker():
                 pass

@@ -17,7 +17,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from rowlock import App, Context, Dead, Drop, JobGroup, Retry, Snooze
-from rowlock.errors import EnqueueValueError, StartRefused, TransactionMisuse, WrongDatabase
+from rowlock.errors import ArgumentError, StartRefused, TransactionMisuse, WrongDatabase
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, context
 from support.databases import Database
@@ -69,8 +69,8 @@ def transactional(live: Live, is_async: bool, act: Callable[[Context, int], Any]
 
         @live.jobs.job(**options)
         async def charge(input: Charge, ctx: Context) -> Dead | Drop | Retry | Snooze | None:
-            ctx.asession().add(Receipt(what=f"{input.what} {ctx.attempt}"))
-            await ctx.asession().flush()
+            ctx.asession.add(Receipt(what=f"{input.what} {ctx.attempt}"))
+            await ctx.asession.flush()
             answer = act(ctx, ctx.attempt)
             return await answer if asyncio.iscoroutine(answer) else answer
 
@@ -78,7 +78,7 @@ def transactional(live: Live, is_async: bool, act: Callable[[Context, int], Any]
 
         @live.jobs.job(**options)
         def charge(input: Charge, ctx: Context) -> Dead | Drop | Retry | Snooze | None:
-            ctx.session().add(Receipt(what=f"{input.what} {ctx.attempt}"))
+            ctx.session.add(Receipt(what=f"{input.what} {ctx.attempt}"))
             return act(ctx, ctx.attempt)
 
     return charge
@@ -215,14 +215,14 @@ async def test_commit_and_rollback_raise(
 
     async def act_async(ctx: Context, attempt: int) -> None:
         try:
-            await getattr(ctx.aconnection if of == "connection" else ctx.asession(), what)()
+            await getattr(ctx.aconnection if of == "connection" else ctx.asession, what)()
         except TransactionMisuse as error:
             caught.append(error)
             raise
 
     def act_sync(ctx: Context, attempt: int) -> None:
         try:
-            getattr(ctx.connection if of == "connection" else ctx.session(), what)()
+            getattr(ctx.connection if of == "connection" else ctx.session, what)()
         except TransactionMisuse as error:
             caught.append(error)
             raise
@@ -245,7 +245,7 @@ async def test_a_transaction_that_the_handler_ended_by_hand_fails_the_attempt(
         await ctx.aconnection.exec_driver_sql("ROLLBACK")
 
     def act_sync(ctx: Context, attempt: int) -> None:
-        ctx.session().flush()
+        ctx.session.flush()
         ctx.connection.exec_driver_sql("COMMIT")
 
     job = transactional(live, is_async, act_async if is_async else act_sync, max_attempts=1)
@@ -296,15 +296,15 @@ async def test_a_handler_can_use_savepoints(live: Live, receipts: Callable[[], l
 
     async def act_async(ctx: Context, attempt: int) -> None:
         try:
-            async with ctx.asession().begin_nested():
-                await ctx.asession().execute(twice)
+            async with ctx.asession.begin_nested():
+                await ctx.asession.execute(twice)
         except sa.exc.IntegrityError:
-            ctx.asession().add(Receipt(what="the other way"))
+            ctx.asession.add(Receipt(what="the other way"))
 
     def act_sync(ctx: Context, attempt: int) -> None:
         try:
             with ctx.connection.begin_nested():
-                ctx.session().flush()
+                ctx.session.flush()
                 ctx.connection.execute(twice)
         except sa.exc.IntegrityError:
             ctx.connection.execute(sa.insert(Receipt).values(what="the other way"))
@@ -322,7 +322,7 @@ async def test_a_failed_final_flush_fails_the_attempt(
 ) -> None:
     # contract: L8: the last flush is Rowlock's, and its failure the handler's
     def act(ctx: Context, attempt: int) -> None:
-        session = ctx.asession().sync_session if is_async else ctx.session()
+        session = ctx.asession.sync_session if is_async else ctx.session
         session.add(Receipt(what="one 1" if attempt == 1 else "fine"))
 
     job = transactional(live, is_async, act)
@@ -341,9 +341,9 @@ async def test_a_failed_flush_raises_the_original_error(
     seen: list[BaseException] = []
 
     async def act_async(ctx: Context, attempt: int) -> Dead | None:
-        ctx.asession().add(Receipt(what="one 1"))
+        ctx.asession.add(Receipt(what="one 1"))
         try:
-            await ctx.asession().flush()
+            await ctx.asession.flush()
         except sa.exc.IntegrityError as error:
             seen.append(error)
             if not caught:
@@ -351,9 +351,9 @@ async def test_a_failed_flush_raises_the_original_error(
         return Dead("twice")
 
     def act_sync(ctx: Context, attempt: int) -> Dead | None:
-        ctx.session().add(Receipt(what="one 1"))
+        ctx.session.add(Receipt(what="one 1"))
         try:
-            ctx.session().flush()
+            ctx.session.flush()
         except sa.exc.IntegrityError as error:
             seen.append(error)
             if not caught:
@@ -375,11 +375,11 @@ async def test_closing_the_session_keeps_its_writes(
 ) -> None:
     # contract: L8, R5
     async def act_async(ctx: Context, attempt: int) -> None:
-        async with ctx.asession() as session:
+        async with ctx.asession as session:
             session.add(Receipt(what="closed"))
 
     def act_sync(ctx: Context, attempt: int) -> None:
-        with ctx.session() as session:
+        with ctx.session as session:
             session.add(Receipt(what="closed"))
 
     job = transactional(live, is_async, act_async if is_async else act_sync)
@@ -398,8 +398,7 @@ async def test_mixing_sync_and_async_access_raises(
     def act(ctx: Context, attempt: int) -> None:
         for ask in ("connection", "session") if is_async else ("aconnection", "asession"):
             with pytest.raises(TransactionMisuse) as caught:
-                is_same_installation = getattr(ctx, ask)
-                is_same_installation()
+                getattr(ctx, ask)
             said.append(str(caught.value))
 
     job = transactional(live, is_async, act)
@@ -417,7 +416,7 @@ async def test_a_job_without_a_transaction_says_so(live: Live) -> None:
     @live.jobs.job(max_attempts=1, timeout=5, name="plain")
     async def plain(ctx: Context) -> None:
         try:
-            ctx.asession()
+            _ = ctx.asession
         except TransactionMisuse as error:
             said.append(str(error))
 
@@ -433,7 +432,7 @@ async def test_after_its_end_the_transaction_is_closed(live: Live, receipts: Cal
     async with live.worker():
         await live.ended(job.enqueue(Charge("one")))
         with pytest.raises(TransactionMisuse, match="ended"):
-            kept[0].session()
+            _ = kept[0].session
 
 
 # --- in company ------------------------------------------------------------------------------------------------------
@@ -448,12 +447,12 @@ async def test_an_enqueue_on_the_handlers_connection_joins_its_transaction(
     async def mail(input: Charge) -> None: ...
 
     async def act_async(ctx: Context, attempt: int) -> None:
-        await mail.using(ctx.asession()).aenqueue(Charge(str(attempt)))
+        await mail.using(ctx.asession).aenqueue(Charge(str(attempt)))
         if attempt == 1:
             boom()
 
     def act_sync(ctx: Context, attempt: int) -> None:
-        mail.using(ctx.session()).enqueue(Charge(str(attempt)))
+        mail.using(ctx.session).enqueue(Charge(str(attempt)))
         if attempt == 1:
             boom()
 
@@ -469,7 +468,7 @@ async def test_an_enqueue_joins_the_handlers_transaction_unless_detached(
     live: Live, receipts: Callable[[], list[str]], dialect: str, is_async: bool
 ) -> None:
     # contract: E7, E2
-    refused: list[EnqueueValueError] = []
+    refused: list[ArgumentError] = []
 
     @live.jobs.job(max_attempts=1, timeout=5, name="mail")
     async def mail(input: Charge) -> None: ...
@@ -478,7 +477,7 @@ async def test_an_enqueue_joins_the_handlers_transaction_unless_detached(
         await mail.using(key="k").aenqueue(Charge(f"joined {attempt}"))
         try:
             await mail.using(detached=True).aenqueue(Charge(f"detached {attempt}"))
-        except EnqueueValueError as error:
+        except ArgumentError as error:
             refused.append(error)
         if attempt == 1:
             boom()
@@ -487,7 +486,7 @@ async def test_an_enqueue_joins_the_handlers_transaction_unless_detached(
         mail.using(key="k").enqueue(Charge(f"joined {attempt}"))
         try:
             mail.using(detached=True).enqueue(Charge(f"detached {attempt}"))
-        except EnqueueValueError as error:
+        except ArgumentError as error:
             refused.append(error)
         if attempt == 1:
             boom()
@@ -640,7 +639,7 @@ async def test_the_timeout_starts_after_the_file_lock_is_acquired(
     app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R3
-    live = Live(app_factory, database, enqueue_wait_ms=20_000)
+    live = Live(app_factory, database, lock_wait_ms=20_000)
     job = transactional(live, is_async, lambda ctx, attempt: None, timeout=3, overrun=0.1, max_attempts=1)
     with Blocker(database) as somebody:
         live.app.on("claimed")(lambda _event: somebody.begin())
@@ -750,7 +749,7 @@ async def test_a_connection_that_is_cut_undoes_the_attempt(
 
     def act_sync(ctx: Context, attempt: int) -> None:
         if attempt == 1:
-            ctx.session().flush()
+            ctx.session.flush()
             cut(ctx.connection.exec_driver_sql(me).scalar_one())
 
     job = transactional(live, is_async, act_async if is_async else act_sync)
@@ -844,7 +843,7 @@ def test_the_kit_runs_transactional_jobs_as_production_does(
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True, name="charge")
     def charge(input: Charge, ctx: Context) -> None:
-        ctx.session().add(Receipt(what=f"{input.what} {ctx.attempt}"))
+        ctx.session.add(Receipt(what=f"{input.what} {ctx.attempt}"))
         if ctx.attempt == 1:
             boom()
 
@@ -868,7 +867,7 @@ def test_a_single_connection_test_app_runs_transactional_jobs(database: Database
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True, name="charge")
     def charge(input: Charge, ctx: Context) -> None:
-        ctx.session().add(Receipt(what=f"{input.what} {ctx.attempt}"))
+        ctx.session.add(Receipt(what=f"{input.what} {ctx.attempt}"))
         if ctx.attempt == 1:
             boom()
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from rowlock.errors import EnqueueBusy, TransactionConflict
+from rowlock.errors import DatabaseBusy, TransactionConflict
 from rowlock.store import schema
 from support.story import mostly_slow
 from support.waiting import in_threads, wait_until
@@ -52,7 +52,7 @@ def test_the_last_committed_call_runs_and_runs_never_overlap(kill_kit: Any, engi
     def edit() -> None:
         while not done.wait(random.random() * 0.2):
             key, commits = random.choice(KEYS), random.random() < 0.7
-            with suppress(EnqueueBusy, TransactionConflict, sa.exc.OperationalError), engine.connect() as conn:
+            with suppress(DatabaseBusy, TransactionConflict, sa.exc.OperationalError), engine.connect() as conn:
                 conn.execute(DOCS.update().where(DOCS.c.id == key).values(version=DOCS.c.version + 1))
                 version = conn.scalar(sa.select(DOCS.c.version).where(DOCS.c.id == key))
                 reindex.using(conn, key=key).enqueue(version if commits else -1)
@@ -94,14 +94,14 @@ def test_continuous_debounced_calls_do_not_starve_the_job(kill_kit: Any, engine:
 
     def in_transactions() -> None:
         while not done.is_set():
-            with suppress(EnqueueBusy, TransactionConflict), engine.begin() as conn:
+            with suppress(DatabaseBusy, TransactionConflict), engine.begin() as conn:
                 reindex.using(conn).enqueue()
                 time.sleep(0 if engine.name == "sqlite" else 0.05)
             time.sleep(0.05 if engine.name == "sqlite" else 0)
 
     def alone() -> None:
         while not done.wait(0.05 if engine.name == "sqlite" else 0):
-            with suppress(EnqueueBusy):
+            with suppress(DatabaseBusy):
                 reindex.enqueue()
 
     def watch() -> None:

@@ -32,10 +32,10 @@ class Order:
     id: int
     remark: str
 
-def upgrade(old: OldOrder) -> Order:
-    return Order(old.id, "from the old one")
+def upgrade(input: OldOrder) -> Order:
+    return Order(input.id, "from the old one")
 
-@jobs.job(name="a", max_attempts=3, timeout=30, accepts=((OldOrder, upgrade),))
+@jobs.job(name="a", max_attempts=3, timeout=30, accepts=[upgrade])
 async def a(input: Order, ctx: Context) -> None:
     note("v2", ctx)
 

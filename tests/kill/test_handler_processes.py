@@ -53,7 +53,7 @@ def encode(video: Video, ctx: Context) -> int:
     ctx.progress(1, 2, video.name)
     log.warning("half of %s", video.name)
     if ctx.attempt == 1:
-        raise Retry(after=0)
+        raise Retry(delay=0)
     follow.enqueue()
     return len(video.name)
 

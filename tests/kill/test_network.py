@@ -34,7 +34,7 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
         note("start", ctx)
         await ahold("middle", ctx)
         if ctx.job == "retries":
-            raise Retry(after=3600)
+            raise Retry(delay=3600)
         if ctx.job == "gives up":
             raise Dead("enough")
 

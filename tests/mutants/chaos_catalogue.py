@@ -331,7 +331,7 @@ BUGS += [
 
 BUGS += [
     bug(
-        "retry: the seconds of Retry(after=…) are taken as milliseconds",
+        "retry: the seconds of Retry(delay=…) are taken as milliseconds",
         Change("src/rowlock/model/settlement.py", "whole_ms(after) if after", "whole_ms(after) // 1000 if after"),
     ),
     bug(

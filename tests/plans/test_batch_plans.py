@@ -14,6 +14,7 @@ from rowlock.store import schema
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure
+from support.signatures import taking
 
 MANY = 20_000
 
@@ -26,7 +27,7 @@ def table(database: Database) -> Iterator[JobTable]:
 
 def test_a_poll_reads_only_the_jobs_of_open_batches(table: JobTable, engine: sa.Engine) -> None:
     # contract: P3, K3, S5
-    last = App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare()
+    last = App().declare("last", signature=taking(BatchEnded), max_attempts=1, timeout=5).prepare()
     with engine.begin() as connection:
         ended = {"job": "last", "request": "{}", "created_at": NOON, "ended_at": NOON}
         for _ in range(MANY // 1_000):

@@ -57,7 +57,7 @@ def test_a_claim_does_not_read_future_rows(app_factory: Callable[..., App], data
         records = read(lambda: form.claim(conn, db, 3, Skip()))
         assert [bytes_of(record.payload) for record in records] == [b"a", b"b", b"c"]
         assert read(lambda: form.renew(conn, db, [LeaseRef(each.id, each.token, 30_000) for each in records])).renewed
-        ends = [hand.said(records[0], Returned(None)), hand.said(records[1], Returned(Retry(after=600)))]
+        ends = [hand.said(records[0], Returned(None)), hand.said(records[1], Returned(Retry(delay=600)))]
         assert read(lambda: form.settle(conn, db, ends)) == [SettleResult.SETTLED] * 2
         form.claim(conn, db, 3, Skip())  # without a look before it, it finds out that it has to ask
         mail.add("g", "h", kind="in", priority=9)

@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, JobGroup
-from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
+from rowlock.errors import DatabaseBusy, InvalidState, KeyTaken
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.jobs import settle
 from rowlock.store.types import SettleResult
@@ -99,7 +99,7 @@ def test_a_replay_and_an_enqueue_of_one_key_make_one_active_record(app: App, tab
             start.wait()
             try:
                 app.jobs.replay(old)
-            except (KeyTaken, EnqueueBusy) as refused:
+            except (KeyTaken, DatabaseBusy) as refused:
                 return type(refused).__name__
             return "replayed"
 

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 def patient(database: Database, **job: object) -> dict[str, object]:
     """Return settings under which only the test ends a wait for a lock, because the timeout is longer than `BOUND`."""
-    return {"database": {"default": {"url": database.url}}, "job": {"enqueue_wait_ms": 60_000, **job}}
+    return {"database": {"default": {"url": database.url}}, "job": {"lock_wait_ms": 60_000, **job}}
 
 
 class Blocker:

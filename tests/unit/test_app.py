@@ -21,7 +21,6 @@ from rowlock.errors import (
     ArgumentError,
     ConnectionTypeError,
     DeclarationError,
-    EnqueueValueError,
     NotFound,
     NotMigrated,
     SettingsError,
@@ -31,6 +30,7 @@ from rowlock.errors import (
 from rowlock.features.queue_tables.model.subscription import slots_of_subscription
 from rowlock.testing.routing import other_parts
 from rowlock.worker.registry import queues_of
+from support.signatures import taking
 
 POLICY: dict[str, Any] = {"max_attempts": 5, "timeout": 30}
 
@@ -74,7 +74,7 @@ def news(tmp_path: Path) -> Iterator[News]:
 def test_an_application_needs_no_database_to_declare() -> None:
     # contract: J11 X5
     app = App()
-    job = app.declare("a", input=Publish, **POLICY, aliases=("b",))
+    job = app.declare("a", signature=taking(Publish), **POLICY, aliases=("b",))
     assert app.declared_jobs == {"a": job, "b": job}
     assert app.declared_jobs["b"] is job
     assert "c" not in app.declared_jobs
@@ -170,10 +170,10 @@ def test_a_module_beside_a_package_of_its_name_is_a_finding(
     name = package(files)
     app = App("sqlite:///a.db", include=[f"{name}.job"])
     path = tmp_path / name / ignored
-    found = [str(each) for each in app.findings() if each.code == "ignored"]
+    found = [str(each) for each in app.check() if each.code == "ignored"]
     assert len(found) == 1
     assert found[0].startswith(f"{path}:1: ignored Python ignores {path.name} and imports ")
-    app.validate()
+    app._check_start()
 
 
 def test_jobs_beside_an_empty_package_are_explained(package: Callable[..., str], tmp_path: Path) -> None:
@@ -223,7 +223,7 @@ def test_databases_are_given_in_code_in_settings_or_partly_in_each(monkeypatch: 
     app = App(
         "sqlite:///a.db",
         databases={"b": sa.make_url("sqlite:///b.db"), "c": engine},
-        settings={"database": {"default": {"pool": 3}, "d": {"url": {"env": "D_URL"}}}, "job": {"enqueue_wait_ms": 5}},
+        settings={"database": {"default": {"pool": 3}, "d": {"url": {"env": "D_URL"}}}, "job": {"lock_wait_ms": 5}},
     )
     monkeypatch.setenv("D_URL", "sqlite:///d.db")  # looked up when it is used, not on import
     assert {name: db.url.database for name, db in app.databases.items()} == {
@@ -274,7 +274,7 @@ def test_all_problems_are_reported_together() -> None:
 
     app.queue("billing", workers=3)
     with pytest.raises(StartRefused) as caught:
-        app.validate()
+        app._check_start()
     lines = str(caught.value).splitlines()
     assert lines[0] == "4 problems:"
     for line, words in zip(
@@ -288,7 +288,7 @@ def test_all_problems_are_reported_together() -> None:
         strict=True,
     ):
         assert words in line
-    codes = {(finding.code, Path(finding.file).name) for finding in app.findings() if finding.code != "not-included"}
+    codes = {(finding.code, Path(finding.file).name) for finding in app.check() if finding.code != "not-included"}
     assert codes == {("queue", "test_app.py"), ("database", "test_app.py"), ("lease", "test_app.py")}
 
 
@@ -304,7 +304,7 @@ def test_a_driver_that_a_handlers_transaction_lacks_is_refused(monkeypatch: pyte
     @app.job(**POLICY, name="plain")
     async def plain() -> None: ...
 
-    app.validate()
+    app._check_start()
 
     @app.job(**POLICY, name="looped", transactional=True)
     async def looped() -> None: ...
@@ -312,9 +312,9 @@ def test_a_driver_that_a_handlers_transaction_lacks_is_refused(monkeypatch: pyte
     @app.subscribe(QueueTable(mail, id="id", lease="until", claim=Lease()), timeout=5, transactional=True)
     async def send() -> None: ...
 
-    app.validate()
+    app._check_start()
     monkeypatch.setitem(sys.modules, "aiosqlite", None)
-    found = [finding.message for finding in app.findings() if finding.code == "driver"]
+    found = [finding.message for finding in app.check() if finding.code == "driver"]
     assert [message.split(" (")[0] for message in found] == ["job 'looped'", "subscription 'mail'"]
     assert all("pip install 'rowlock[sqlite-async]'" in message for message in found)
 
@@ -323,15 +323,15 @@ def test_a_pool_that_is_too_small_is_refused_with_the_calculation() -> None:
     # contract: C8 J5
     app = App("sqlite:///a.db", settings={"database": {"default": {"pool": 1}}})
     with pytest.raises(StartRefused, match=r"Database 'default': pool=1 is too small. .*= 2"):
-        app.validate()
-    assert [finding.code for finding in app.findings() if finding.code != "not-included"] == ["pool"]
+        app._check_start()
+    assert [finding.code for finding in app.check() if finding.code != "not-included"] == ["pool"]
 
 
 def test_a_missing_secret_is_a_finding() -> None:
     # contract: J5 M1
     app = App(settings={"database": {"default": {"url": {"env": "ROWLOCK_NOT_SET"}}}})
     with pytest.raises(StartRefused, match="ROWLOCK_NOT_SET, which is not set"):
-        app.validate()
+        app._check_start()
 
 
 def test_a_group_that_is_not_included_fails_check_but_not_startup(news: News) -> None:
@@ -339,10 +339,10 @@ def test_a_group_that_is_not_included_fails_check_but_not_startup(news: News) ->
     gc.collect()  # groups of other tests
     forgotten = JobGroup()
     forgotten.declare("a", **POLICY)
-    found = [str(each) for each in news.app.findings() if each.line == forgotten.site.line]
+    found = [str(each) for each in news.app.check() if each.line == forgotten.site.line]
     assert found == [f"{__file__}:{forgotten.site.line}: not-included {found[0].partition('not-included ')[2]}"]
     assert "a JobGroup with 1 job is" in found[0]
-    news.app.validate()
+    news.app._check_start()
 
 
 def test_a_queue_has_slots_within_bounds() -> None:
@@ -367,7 +367,7 @@ def test_one_url_with_two_schemas_is_two_databases() -> None:
     # contract: E3
     schemas = {"a": "shop", "b": "blog", "c": "shop"}
     entries = {name: {"url": "postgresql://localhost/app", "schema": schema} for name, schema in schemas.items()}
-    [found] = [each for each in App(settings={"database": entries}).findings() if each.code == "database"]
+    [found] = [each for each in App(settings={"database": entries}).check() if each.code == "database"]
     assert "'a' and 'c' have the same URL" in found.message
 
 
@@ -615,7 +615,7 @@ def test_detached_ignores_the_bound_connection(news: News) -> None:
     with news.engine.connect() as connection, news.app.bind(connection):
         news.publish.using(key="detached", detached=True).enqueue(Publish(1))
         assert news.keys() == ["detached"]
-        with pytest.raises(EnqueueValueError, match="can't be combined"):
+        with pytest.raises(ArgumentError, match="can't be combined"):
             news.publish.using(connection, detached=True).enqueue(Publish(1))
 
 
@@ -804,7 +804,7 @@ def test_a_context_without_its_annotation_gets_a_hint(news: News) -> None:
         (last, "`context: rowlock.Context`"),
         (annotated, r"missing\.$"),
     ):
-        with pytest.raises(EnqueueValueError, match=hint):
+        with pytest.raises(ArgumentError, match=hint):
             job.enqueue(7)
 
 

@@ -21,6 +21,7 @@ from rowlock.worker.attempts import attempt, stray_tasks
 from rowlock.worker.background_service import NoProgress
 from support.middleware import after, before
 from support.scripted import SlotsHarness
+from support.signatures import taking
 from support.waiting import wait_until_async
 
 
@@ -80,7 +81,7 @@ async def test_outcomes_mean_the_same_returned_or_raised(way: str, kind: str) ->
 
     harness = SlotsHarness(jobs)
     got = []
-    for said in (Ack(), Drop(), Retry(after=3), Snooze(60), Dead("no")):
+    for said in (Ack(), Drop(), Retry(delay=3), Snooze(60), Dead("no")):
         say[:] = [said]
         settlement = await harness.run(in_loop if kind == "async" else in_thread)
         got.append((settlement.outcome, settlement.state, settlement.delay_ms, settlement.refund))
@@ -164,7 +165,7 @@ async def test_the_deadline_sets_the_reason_before_it_cancels() -> None:
     harness = SlotsHarness(jobs)
     settlement = await harness.run(slow)
     assert (settlement.state, settlement.category) == (State.DEAD, ErrorCategory.TIMED_OUT)
-    assert reasons == [(True, StopReason.DEADLINE)]
+    assert reasons == [(True, StopReason.TIMEOUT)]
 
 
 async def test_what_a_late_handler_returns_does_not_count() -> None:
@@ -317,7 +318,7 @@ async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
     def upgrade(old: Old) -> Input:
         raise SystemExit(old.text)
 
-    @jobs.job(max_attempts=2, timeout=5, accepts=((Old, upgrade),))
+    @jobs.job(max_attempts=2, timeout=5, accepts=[taking(Old, upgrade)])
     async def takes(input: Input) -> None: ...
 
     harness = SlotsHarness(jobs)

@@ -94,8 +94,8 @@ def test_a_newer_celery_gets_a_warning(shop: Celery, monkeypatch, caplog, step, 
     # contract: Y6
     monkeypatch.setattr(celery, "VERSION", (*map(sum, zip(internals.TESTED, step, strict=True)), 9))
     attach(shop, app := App("sqlite:///never.db"))
-    app.validate()
-    app.validate()
+    app._check_start()
+    app._check_start()
     assert len([each for each in caplog.records if each.module == "internals"]) == warnings
 
 

@@ -22,8 +22,8 @@ def named(monkeypatch, caplog):
         celery = Celery("shop", fixups=[], set_as_current=False)
         celery.config_from_object(SimpleNamespace(**settings), namespace=namespace)
         attach(celery, app := App("sqlite:///never.db"))
-        app.validate()
-        app.validate()
+        app._check_start()
+        app._check_start()
         assert "S3CR3T" not in caplog.text
         return [each.args[0].split(", ") for each in caplog.records if each.module == "settings"]
 
@@ -98,5 +98,5 @@ def test_events_without_a_broker_get_a_warning(monkeypatch, caplog, setting: str
     monkeypatch.setattr("celery._state.default_app", None)
     celery = Celery("shop", fixups=[], set_as_current=False, **{setting: True})
     attach(celery, app := App("sqlite:///never.db"), event_broker=event_broker)
-    app.findings()
+    app.check()
     assert ("event_broker" in caplog.text) == (event_broker is None)

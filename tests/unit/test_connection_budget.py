@@ -43,14 +43,14 @@ def shop(pool: int | None = None, url: str = SERVER) -> App:
 @pytest.mark.foundation("A row under a lock needs a connection, and one more stays free. A lease needs none")
 def test_a_smaller_pool_is_refused_with_the_sum() -> None:
     # contract: C8, J6
-    shop(6 + 7 + 9 + 3 + 2).validate()
+    shop(6 + 7 + 9 + 3 + 2)._check_start()
     with pytest.raises(StartRefused) as refused:
-        shop(26).validate()
+        shop(26)._check_start()
     assert str(refused.value).startswith(
         "Database 'default': pool=26 is too small. A worker needs 22 for slots (queue 'charges': 6, "
         "subscription 'mail': 7, subscription 'film': 9) + 3 for subscriptions + 2 for the database = 27 connections"
     )
-    assert [found.code for found in shop(26).findings() if found.code != "not-included"] == ["pool"]
+    assert [found.code for found in shop(26).check() if found.code != "not-included"] == ["pool"]
 
 
 @pytest.mark.parametrize(
@@ -66,9 +66,9 @@ def test_a_smaller_pool_is_refused_with_the_sum() -> None:
 def test_needed_connections_depend_on_served_queues(queues: list[str], connections: int) -> None:
     # contract: C8, M1
     assert needs_of(shop(), queues)["default"].connections == connections
-    shop(connections).validate(queues=queues)
+    shop(connections)._check_start(queues=queues)
     with pytest.raises(StartRefused, match=f"= {connections} connections"):
-        shop(connections - 1).validate(queues=queues)
+        shop(connections - 1)._check_start(queues=queues)
 
 
 @pytest.mark.foundation("The row lock is the default, and SQLite doesn't have it")
@@ -81,5 +81,5 @@ def test_row_locks_on_sqlite_are_refused_with_the_fix() -> None:
     def mail() -> None: ...
 
     with pytest.raises(StartRefused, match=r"subscription 'mail' .*: SQLite has no row locks. Use claim=Lease"):
-        app.validate()
-    assert [found.code for found in app.findings() if found.code != "not-included"] == ["claim"]
+        app._check_start()
+    assert [found.code for found in app.check() if found.code != "not-included"] == ["claim"]

@@ -84,7 +84,7 @@ def test_headers_are_read_only_and_the_contexts_own() -> None:
 
 def test_stop_reasons_are_strings() -> None:
     # contract: R7
-    assert [str(reason) for reason in StopReason] == ["shutdown", "cancelled", "lost", "deadline"]
+    assert [str(reason) for reason in StopReason] == ["shutdown", "cancelled", "lost", "timeout"]
 
 
 def test_a_drain_sets_stopping_without_a_reason() -> None:
@@ -101,9 +101,9 @@ def test_a_drain_sets_stopping_without_a_reason() -> None:
 def test_only_a_lost_lease_overrides_the_first_stop_reason() -> None:
     # contract: R7, L3
     ctx = context()
-    stop(ctx, StopReason.DEADLINE)
+    stop(ctx, StopReason.TIMEOUT)
     stop(ctx, StopReason.SHUTDOWN)
-    assert ctx.stop_reason is StopReason.DEADLINE
+    assert ctx.stop_reason is StopReason.TIMEOUT
     stop(ctx, StopReason.LOST)
     assert ctx.stop_reason is StopReason.LOST
     stop(ctx, StopReason.CANCELLED)
@@ -111,8 +111,8 @@ def test_only_a_lost_lease_overrides_the_first_stop_reason() -> None:
 
 
 def test_a_later_request_neither_lowers_the_level_nor_hides_a_cancel() -> None:
-    late = Stop().after(StopLevel.OVERRAN, StopReason.DEADLINE).after(StopLevel.ASKED, StopReason.CANCELLED)
-    assert late == Stop(StopLevel.OVERRAN, StopReason.DEADLINE, cancelled=True)
+    late = Stop().after(StopLevel.OVERRAN, StopReason.TIMEOUT).after(StopLevel.ASKED, StopReason.CANCELLED)
+    assert late == Stop(StopLevel.OVERRAN, StopReason.TIMEOUT, cancelled=True)
     assert late.after(StopLevel.INTERRUPTED, StopReason.LOST) == late._replace(reason=StopReason.LOST)
 
 
@@ -150,8 +150,7 @@ def test_the_transaction_is_refused_by_name(name: str) -> None:
     # contract: L8, Z1
     ctx = context()
     with pytest.raises(TransactionMisuse, match=f"{name}.*transactional=True") as caught:
-        value = getattr(ctx, name)
-        value()
+        getattr(ctx, name)
     assert isinstance(caught.value, RowlockError)
 
 

@@ -12,7 +12,7 @@ import pytest
 from cronsim import CronSim
 
 from rowlock import Cron, RowlockError
-from rowlock.errors import CronError
+from rowlock.errors import ArgumentError
 from rowlock.features.schedules.cron_parser import FIELDS
 
 MINUTE = timedelta(minutes=1)
@@ -135,7 +135,7 @@ def test_field_syntax(text: str, index: int, values: set[int]) -> None:
 @pytest.mark.foundation("Cron has five fields, in UTC")
 def test_invalid_expressions_are_refused_with_a_fix(text: str, says: str) -> None:
     # contract: T1
-    with pytest.raises(CronError) as raised:
+    with pytest.raises(ArgumentError) as raised:
         Cron(text)
     message = str(raised.value)
     assert re.search(says, message)
@@ -151,14 +151,14 @@ def test_the_max_length_is_512_bytes() -> None:
     longest = f"*/{'1'.zfill(502)} * * * *"
     assert len(longest) == 512
     assert Cron(longest).fields[0] == set(range(60))
-    with pytest.raises(CronError, match="512 bytes"):
+    with pytest.raises(ArgumentError, match="512 bytes"):
         Cron(longest.replace("0", "00", 1))
 
 
 @pytest.mark.parametrize("value", [None, 5, b"* * * * *", ["*"] * 5, object()])
 def test_a_non_string_is_refused(value: object) -> None:
     # contract: T1
-    with pytest.raises(CronError) as raised:
+    with pytest.raises(ArgumentError) as raised:
         Cron(value)  # pyright: ignore[reportArgumentType]
     assert isinstance(raised.value, TypeError)
 
@@ -171,7 +171,7 @@ def test_any_string_parses_or_gives_a_clear_error(seed: int) -> None:
         text = " ".join("".join(rng.choices("*0123456789,-/?#LW@=ax. ", k=rng.randint(0, 6))) for _ in range(5))
         try:
             assert Cron(text).describe()
-        except CronError as error:
+        except ArgumentError as error:
             assert re.fullmatch(r"cron .+\. .+", str(error), re.DOTALL)  # noqa: PT017 - most are none
 
 
@@ -299,7 +299,7 @@ def crons(seed: int, count: int) -> list[Cron]:
     while len(found) < count:
         try:
             found.append(Cron(legal(rng)))
-        except CronError as error:
+        except ArgumentError as error:
             assert "never occurs" in str(error)  # noqa: PT017 - some do not
     return found
 
@@ -386,9 +386,9 @@ def test_several_occurrences_are_returned_as_a_list() -> None:
     ]
     assert daily.next(at("2026-12-30 10:00"), n=1) == [at("2026-12-31 09:00")]
     for n in (0, -1, 10_001):
-        with pytest.raises(CronError, match=r"1 to 10,000"):
+        with pytest.raises(ArgumentError, match=r"1 to 10,000"):
             daily.next(at("2026-12-30"), n=n)
-    with pytest.raises(CronError):
+    with pytest.raises(ArgumentError):
         daily.next(at("2026-12-30"), n=1.5)  # pyright: ignore[reportCallIssue, reportArgumentType]
 
 
@@ -400,9 +400,9 @@ def test_other_time_zones_are_brought_to_utc_and_naive_ones_refused() -> None:
     assert daily.next(east).tzinfo is UTC
     naive = datetime(2026, 3, 29)  # noqa: DTZ001 - what is refused
     for ask in (daily.next, daily.previous, daily.matches):
-        with pytest.raises(CronError, match="no time zone"):
+        with pytest.raises(ArgumentError, match="no time zone"):
             ask(naive)
-        with pytest.raises(CronError, match="not a datetime"):
+        with pytest.raises(ArgumentError, match="not a datetime"):
             ask("2026-03-29")  # pyright: ignore[reportArgumentType]
 
 
@@ -410,12 +410,12 @@ def test_there_is_no_occurrence_after_year_9999() -> None:
     # contract: T1 (no overflow, whatever the instant)
     every = Cron("* * * * *")
     last = datetime.max.replace(tzinfo=UTC)
-    with pytest.raises(CronError, match="calendar ends"):
+    with pytest.raises(ArgumentError, match="calendar ends"):
         every.next(last)
     assert every.next(last - 2 * MINUTE, 9) == [at("9999-12-31 23:58"), at("9999-12-31 23:59")]
-    with pytest.raises(CronError, match="calendar begins"):
+    with pytest.raises(ArgumentError, match="calendar begins"):
         every.previous(datetime.min.replace(tzinfo=UTC))
-    with pytest.raises(CronError, match="in the years 1 to 9999"):
+    with pytest.raises(ArgumentError, match="in the years 1 to 9999"):
         every.next(datetime.max.replace(tzinfo=timezone(timedelta(hours=-1))))
 
 
@@ -575,7 +575,7 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
 )
 def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:
     # contract: T1
-    with pytest.raises(CronError, match=says):
+    with pytest.raises(ArgumentError, match=says):
         Cron("0 9 * * *", timezone=zone)
 
 
@@ -583,9 +583,9 @@ def test_there_is_no_occurrence_after_year_9999_in_any_time_zone() -> None:
     # contract: T1
     for zone in ("Asia/Tokyo", "America/New_York"):
         every = Cron("* * * * *", timezone=zone)
-        with pytest.raises(CronError, match="calendar ends"):
+        with pytest.raises(ArgumentError, match="calendar ends"):
             every.next(datetime.max.replace(tzinfo=UTC))
-        with pytest.raises(CronError, match="calendar begins"):
+        with pytest.raises(ArgumentError, match="calendar begins"):
             every.previous(datetime.min.replace(tzinfo=UTC))
 
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rowlock.errors import DeclarationError, EnqueueValueError
+from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, show, whole_ms
 from rowlock.model.validation import check_span
 
@@ -85,11 +85,11 @@ def test_a_wrong_type_is_refused(value: object) -> None:
 def test_the_caller_chooses_the_errors() -> None:
     # contract: E6
     def delay(value: object) -> timedelta:
-        return check_span(value, what="delay", low=timedelta(0), high=MAX_DELAY, error_class=EnqueueValueError)
+        return check_span(value, what="delay", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
 
-    with pytest.raises(EnqueueValueError):
+    with pytest.raises(ArgumentError):
         delay(-1)
-    with pytest.raises(EnqueueValueError):
+    with pytest.raises(ArgumentError):
         delay(b"1")
 
 

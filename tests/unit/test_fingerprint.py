@@ -7,6 +7,7 @@ import json
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
+from inspect import Parameter
 from typing import Annotated, Any, Generic, Literal, NewType, NotRequired, Optional, TypedDict, TypeVar
 from uuid import UUID
 
@@ -276,7 +277,7 @@ def test_a_payload_may_lack_what_has_a_default_now(later: Any) -> None:
 
 
 def parameters_of(tp: Any) -> Parameters:
-    return Parameters.of_type(tp, "value", where="job t", names={})
+    return Parameters([Parameter("value", Parameter.POSITIONAL_ONLY, annotation=tp)], where="job t", names={})
 
 
 def fits(old: Any, new: Any) -> bool:

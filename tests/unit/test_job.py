@@ -30,14 +30,15 @@ from rowlock import (
     State,
 )
 from rowlock.errors import (
+    ArgumentError,
     CorruptPayload,
     DeclarationError,
     DirectCall,
     EncodeError,
-    EnqueueValueError,
     NotIncluded,
 )
 from rowlock.model.enqueue_options import EnqueueRequest
+from support.signatures import taking
 
 
 @dataclass(frozen=True)
@@ -217,7 +218,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
         ({"qeue": "q"}, "did you mean queue"),
         ({"accepts": OldPublish}, "`accepts` is the class OldPublish"),
         ({"accepts": (OldPublish,)}, "`accepts` has the class OldPublish in it"),
-        ({"accepts": ((OldPublish, 5),)}, "`accepts` has 5 as an upgrade"),
+        ({"accepts": [(OldPublish, print)]}, "`accepts` has an object of type tuple in it"),
     ],
 )
 def test_a_wrong_type_is_refused(options: dict[str, Any], words: str) -> None:
@@ -384,7 +385,7 @@ def test_the_input_may_be_a_single_value(jobs: JobGroup, host: Host) -> None:
     )
     with pytest.raises(EncodeError, match="parameter order: needs an int, not a value of type str"):
         send_invoice.enqueue("7")  # type: ignore[arg-type]
-    with pytest.raises(EnqueueValueError, match="parameter 'order' is missing"):
+    with pytest.raises(ArgumentError, match="parameter 'order' is missing"):
         send_invoice.enqueue()  # type: ignore[misc]
     with pytest.raises(EncodeError, match="doesn't fit in 64 bits"):
         send_invoice.enqueue(2**63)
@@ -401,11 +402,11 @@ def test_a_tuple_among_many_is_the_first_argument(jobs: JobGroup, host: Host) ->
 
 def test_an_earlier_input_may_become_a_single_value(jobs: JobGroup) -> None:
     # contract: J10 J3
-    upgrades: Any = ((OldPublish, lambda old: old.article), (str, lambda old: old))
-    job = jobs.declare("news.publish", input=int, **POLICY, accepts=upgrades)
-    assert job._decode(job._fingerprints[1], b'{"old":{"article":1}}') == {"_input": 1}
+    upgrades = [taking(OldPublish, lambda old: old.article), taking(str, lambda old: old)]
+    job = jobs.declare("news.publish", signature=taking(int), **POLICY, accepts=upgrades)
+    assert job._decode(job._fingerprints[1], b'{"input":{"article":1}}') == {"input": 1}
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs an int, not a value of type s"):
-        job._decode(job._fingerprints[2], b'{"old":"1"}')
+        job._decode(job._fingerprints[2], b'{"input":"1"}')
 
 
 def test_types_may_be_local_to_a_function(jobs: JobGroup) -> None:
@@ -525,11 +526,11 @@ def test_annotations_may_name_types_that_the_import_defines_later(monkeypatch: p
     app = App("sqlite:///unused.db", max_attempts=1, timeout=1)
     vars(module).update(app=app, models=models, dataclass=dataclass)
     exec(LATE_TYPES, vars(module))
-    for use in (app.validate, app.findings, lambda: module.plain.enqueue(None)):
+    for use in (app._check_start, app.check, lambda: module.plain.enqueue(None)):
         with pytest.raises(DeclarationError, match="uses 'Order', which isn't defined"):
             use()
     exec("@dataclass\nclass Order:\n    number: int\nmodels.Number = int", vars(module))
-    app.validate()
+    app._check_start()
     assert module.plain.prepare(module.Order(7)).request.lock == "7"
     assert module.nested.prepare(module.Parcel(module.Order(7))).request.payload == '{"parcel":{"order":{"number":7}}}'
     with pytest.raises(DeclarationError, match="parameter error"):  # other mistakes don't wait
@@ -611,7 +612,7 @@ def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: JobGroup, publ
     with pytest.raises(DeclarationError, match=r"'media.render' \(.*test_job.py:\d+\) is declared without a handler"):
         _ = remote.handler
     with pytest.raises(DeclarationError, match=r"job 'media.render' \(.*test_job.py:\d+\): max_attempts is 0"):
-        jobs.declare("media.render", input=Publish, max_attempts=0, timeout=1)
+        jobs.declare("media.render", signature=taking(Publish), max_attempts=0, timeout=1)
     assert not jobs.declare("media.clock", **POLICY)._parameters.names
 
 
@@ -650,7 +651,7 @@ async def _aenqueue(job: Job[Any, Any]) -> None:
 
 def test_enqueueing_before_the_inclusion_says_what_is_missing(jobs: JobGroup) -> None:
     # contract: J11 J5
-    job = jobs.declare("news.late", input=Publish, **POLICY)
+    job = jobs.declare("news.late", signature=taking(Publish), **POLICY)
     for enqueue in (lambda: job.enqueue(Publish(1)), lambda: job.enqueue_many([])):
         with pytest.raises(NotIncluded, match=r"'news.late'.*no application has included.*app.include"):
             enqueue()
@@ -661,8 +662,10 @@ def test_enqueueing_before_the_inclusion_says_what_is_missing(jobs: JobGroup) ->
 # --- earlier inputs (J10) ------------------------------------------------------------------------------------
 
 
-def accepting(upgrade: Any, old: Any = OldPublish) -> Job[Any, Any]:
-    return JobGroup().declare("news.publish", input=Publish, **POLICY, accepts=((old, upgrade),))
+def accepting(upgrade: Any) -> Job[Any, Any]:
+    return JobGroup().declare(
+        "news.publish", signature=taking(Publish), **POLICY, accepts=[taking(OldPublish, upgrade)]
+    )
 
 
 def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None:
@@ -670,8 +673,8 @@ def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None
     job = accepting(lambda old: Publish(old.article, "old"))
     present, earlier = job._fingerprints
     assert [job._knows(each, {}) for each in (present, earlier, "0" * 64)] == [True, True, False]
-    assert job._decode(earlier, b'{"old":{"article":1}}') == {"_input": Publish(1, "old")}
-    assert job._decode(present, '{"_input":{"article":1,"channel":"new"}}') == {"_input": Publish(1, "new")}
+    assert job._decode(earlier, b'{"input":{"article":1}}') == {"input": Publish(1, "old")}
+    assert job._decode(present, '{"input":{"article":1,"channel":"new"}}') == {"input": Publish(1, "new")}
     with pytest.raises(CorruptPayload):
         job._decode(earlier, b'{"input":{"article":1,"channel":"web"}}')
     with pytest.raises(LookupError):
@@ -680,8 +683,8 @@ def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None
 
 def test_a_job_may_once_have_had_no_input() -> None:
     # contract: J10
-    job = accepting(lambda _: Publish(0), old=None)
-    assert job._decode(job._fingerprints[1], b"{}") == {"_input": Publish(0)}
+    job = JobGroup().declare("news.publish", signature=taking(Publish), **POLICY, accepts=[lambda: Publish(0)])
+    assert job._decode(job._fingerprints[1], b"{}") == {"input": Publish(0)}
 
 
 def test_a_failing_upgrade_passes_its_error_on() -> None:
@@ -691,14 +694,14 @@ def test_a_failing_upgrade_passes_its_error_on() -> None:
 
     job = accepting(upgrade)
     with pytest.raises(ZeroDivisionError):
-        job._decode(job._fingerprints[1], b'{"old":{"article":1}}')
+        job._decode(job._fingerprints[1], b'{"input":{"article":1}}')
 
 
 def test_an_upgrade_to_a_wrong_type_is_an_error() -> None:
     # contract: J10
     job = accepting(lambda old: old)
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs a Publish, not .* OldPublish"):
-        job._decode(job._fingerprints[1], b'{"old":{"article":1}}')
+        job._decode(job._fingerprints[1], b'{"input":{"article":1}}')
 
 
 @dataclass
@@ -714,19 +717,19 @@ async def _upgrade_later(old: OldPublish) -> Publish:
 @pytest.mark.parametrize(
     ("accepts", "words"),
     [
-        (((SameShape, print),), "another signature of the job already accepts the same arguments"),
+        ([taking(SameShape)], "another signature of the job already accepts the same arguments"),
         (
-            ((OldPublish, print), (OldPublish, print)),
+            [taking(OldPublish), taking(OldPublish)],
             "another signature of the job already accepts the same arguments",
         ),
-        (((OldPublish, _upgrade_later),), "async function as an upgrade"),
-        (((Secret, print),), "`accepts`: .* is a secret"),
+        ([_upgrade_later], "async function as an upgrade"),
+        ([taking(Secret)], "`accepts`: .* is a secret"),
     ],
 )
 def test_bad_earlier_inputs_are_refused(accepts: Any, words: str) -> None:
     # contract: J10 J5
     with pytest.raises(DeclarationError, match=f"job 'news.publish'.*{words}"):
-        JobGroup().declare("news.publish", input=Publish, **POLICY, accepts=accepts)
+        JobGroup().declare("news.publish", signature=taking(Publish), **POLICY, accepts=accepts)
 
 
 # --- what one enqueue asks for (E1, E4, E6) ------------------------------------------------------------------
@@ -817,7 +820,7 @@ def test_options_out_of_bounds_are_refused_before_any_write(
     publish: Job[Publish, Any], host: Host, options: dict[str, Any], words: str
 ) -> None:
     # contract: E4 E6
-    with pytest.raises(EnqueueValueError, match=f"job 'news.publish': .*{words}"):
+    with pytest.raises(ArgumentError, match=f"job 'news.publish': .*{words}"):
         publish.using(**options).enqueue(Publish(1))
     assert host.calls == 0
 
@@ -846,7 +849,7 @@ def test_options_of_a_wrong_type_are_refused_before_any_write(
     publish: Job[Publish, Any], host: Host, options: dict[str, Any], words: str
 ) -> None:
     # contract: E1 Z1
-    with pytest.raises(EnqueueValueError, match=words):
+    with pytest.raises(ArgumentError, match=words):
         publish.using(**options).enqueue(Publish(1))
     assert host.calls == 0
 
@@ -873,9 +876,9 @@ def test_a_wrong_input_is_refused_before_any_write(publish: Job[Publish, Any], h
 
 def test_too_many_arguments_are_refused(publish: Any, host: Host) -> None:
     # contract: W2 E1
-    with pytest.raises(EnqueueValueError, match=r"takes 1 positional argument, but got 2. Its parameters are input"):
+    with pytest.raises(ArgumentError, match=r"takes 1 positional argument, but got 2. Its parameters are input"):
         publish.enqueue(1, "news")
-    with pytest.raises(EnqueueValueError, match=r"takes 1 positional argument, but got 2. Its parameters are input"):
+    with pytest.raises(ArgumentError, match=r"takes 1 positional argument, but got 2. Its parameters are input"):
         asyncio.run(publish.aenqueue(1, "news"))
     assert host.calls == 0
 
@@ -897,7 +900,7 @@ def test_a_job_without_input_takes_none(jobs: JobGroup, host: Host) -> None:
     job.enqueue()
     job.using(key="once").enqueue()
     assert [(request.payload, request.key) for request in host.written] == [("{}", None), ("{}", "once")]
-    with pytest.raises(EnqueueValueError, match=r"takes 0 positional arguments, but got 1"):
+    with pytest.raises(ArgumentError, match=r"takes 0 positional arguments, but got 1"):
         job.enqueue(Publish(1))
 
 

@@ -59,7 +59,7 @@ def test_every_duration_is_written_alike(value: Any) -> None:
     options = dict.fromkeys(("timeout", "lease", "overrun", "dedupe_for", "backoff"), value)
     job = JobGroup().job(**options)(nothing)
     spans = {job.timeout, job.lease, job.overrun, job.dedupe_for, job.backoff.delay(1), job.backoff.delay(9)}
-    assert spans | {Retry(value).after, Snooze(value).delay, Backoff(base=value).cap} == {timedelta(seconds=90)}
+    assert spans | {Retry(value).delay, Snooze(value).delay, Backoff(base=value).cap} == {timedelta(seconds=90)}
     assert Lease(value).seconds == 90
 
 

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rowlock.errors import OutcomeError, RowlockError, SafeError
+from rowlock.errors import ArgumentError, RowlockError, SafeError
 from rowlock.model.backoff import Backoff
 from rowlock.model.error_text import clean_summary, error_class, safe_summary
 from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Retry, Snooze
@@ -65,9 +65,9 @@ def pending(outcome: str, **more: object) -> Settlement:
         (Retry(), pending("retry", delay_ms=0)),
         (Retry(0), pending("retry", delay_ms=0)),
         (Retry(2.5), pending("retry", delay_ms=2500)),
-        (Retry(after=timedelta(microseconds=1)), pending("retry", delay_ms=1)),
-        (Retry(at=NOON), pending("retry", at=NOON)),
-        (Retry(at=NOON.astimezone(timezone(timedelta(hours=5)))), pending("retry", at=NOON)),
+        (Retry(delay=timedelta(microseconds=1)), pending("retry", delay_ms=1)),
+        (Retry(run_at=NOON), pending("retry", at=NOON)),
+        (Retry(run_at=NOON.astimezone(timezone(timedelta(hours=5)))), pending("retry", at=NOON)),
         (Snooze(60), pending("snooze", delay_ms=60_000, refund=True)),
         (Snooze(0), pending("snooze", delay_ms=0, refund=True)),
         (
@@ -84,7 +84,7 @@ def test_an_outcome_means_the_same_returned_or_raised(outcome: Outcome | None, s
         assert settle(Raised(outcome)) == settlement
 
 
-@pytest.mark.parametrize("outcome", [Retry(), Retry(5), Retry(at=NOON)])
+@pytest.mark.parametrize("outcome", [Retry(), Retry(5), Retry(run_at=NOON)])
 @pytest.mark.parametrize("attempt", [3, 4])
 def test_retry_on_the_last_attempt_is_dead(outcome: Outcome, attempt: int) -> None:
     # contract: R6
@@ -114,20 +114,20 @@ def test_without_a_limit_no_attempt_is_the_last() -> None:
         lambda: Retry(1e300),
         lambda: Retry(timedelta(days=3654)),
         lambda: Retry(timedelta(microseconds=-1)),
-        lambda: Retry(5, at=NOON),
-        lambda: Retry(at=NOON.replace(tzinfo=None)),
-        lambda: Retry(at=datetime.max.replace(tzinfo=timezone(timedelta(hours=-1)))),
+        lambda: Retry(5, run_at=NOON),
+        lambda: Retry(run_at=NOON.replace(tzinfo=None)),
+        lambda: Retry(run_at=datetime.max.replace(tzinfo=timezone(timedelta(hours=-1)))),
         lambda: Snooze(-0.001),
         lambda: Snooze(timedelta.max),
     ],
 )
 def test_an_absurd_value_fails_the_attempt(make: object) -> None:
     # contract: R6, E6
-    with pytest.raises(OutcomeError) as caught:
+    with pytest.raises(ArgumentError) as caught:
         make()  # type: ignore[operator]
     assert isinstance(caught.value, RowlockError)
     assert settle(Raised(caught.value)) == pending(
-        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.ArgumentError"
     )
 
 
@@ -136,8 +136,8 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
     [
         lambda: Retry(True),
         lambda: Retry(b"5"),
-        lambda: Retry(at="2026-01-01"),
-        lambda: Retry(at=5),
+        lambda: Retry(run_at="2026-01-01"),
+        lambda: Retry(run_at=5),
         lambda: Snooze(None),
         lambda: Dead(42),
         lambda: Dead(None),
@@ -145,7 +145,7 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
 )
 def test_a_wrong_type_fails_the_attempt(make: object) -> None:
     # contract: R6
-    with pytest.raises(OutcomeError) as caught:
+    with pytest.raises(ArgumentError) as caught:
         make()  # type: ignore[operator]
     assert isinstance(caught.value, ValueError)
 
@@ -153,9 +153,9 @@ def test_a_wrong_type_fails_the_attempt(make: object) -> None:
 def test_bounds_are_inclusive() -> None:
     # contract: E6
     assert settle(Returned(Snooze(timedelta(days=3650)))).delay_ms == 3650 * 86_400_000
-    assert settle(Returned(Retry(at=LAST_INSTANT))).at == LAST_INSTANT
+    assert settle(Returned(Retry(run_at=LAST_INSTANT))).at == LAST_INSTANT
     first = datetime.min.replace(tzinfo=UTC)
-    assert settle(Returned(Retry(at=first))).at == first
+    assert settle(Returned(Retry(run_at=first))).at == first
 
 
 class Proxy:
@@ -189,13 +189,13 @@ class UnfinishedDead(Dead):
 def test_anything_else_that_is_returned_is_a_failure(value: object) -> None:
     # contract: R6
     assert settle(Returned(value)) == pending(
-        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.ArgumentError"
     )
 
 
 def test_returning_an_unbound_proxy_fails_the_attempt() -> None:
     # contract: R6, R4
-    assert settle(Returned(Proxy())).error_class == "rowlock.errors.OutcomeError"
+    assert settle(Returned(Proxy())).error_class == "rowlock.errors.ArgumentError"
 
 
 @pytest.mark.parametrize("value", [Own(), UnfinishedSnooze(), UnfinishedDead()])
@@ -215,7 +215,7 @@ def test_a_subclass_of_an_outcome_is_one() -> None:
     assert settle(Raised(Later())) == pending("snooze", delay_ms=3000, refund=True)
 
 
-@pytest.mark.parametrize("outcome", [Ack(), Drop(), Retry(), Retry(5), Retry(at=NOON), Snooze(1), Dead("a")])
+@pytest.mark.parametrize("outcome", [Ack(), Drop(), Retry(), Retry(5), Retry(run_at=NOON), Snooze(1), Dead("a")])
 def test_outcomes_survive_copies_and_processes(outcome: Outcome) -> None:
     for twin in (copy.copy(outcome), pickle.loads(pickle.dumps(outcome))):
         assert type(twin) is type(outcome)
@@ -228,8 +228,8 @@ def test_outcomes_survive_copies_and_processes(outcome: Outcome) -> None:
         (Ack(), "Ack()"),
         (Drop(), "Drop()"),
         (Retry(), "Retry()"),
-        (Retry(2.5), "Retry(after=0:00:02.500000)"),
-        (Retry(at=NOON), "Retry(at=2026-03-01 12:00:00+00:00)"),
+        (Retry(2.5), "Retry(delay=0:00:02.500000)"),
+        (Retry(run_at=NOON), "Retry(run_at=2026-03-01 12:00:00+00:00)"),
         (Snooze(timedelta(minutes=1)), "Snooze(delay=0:01:00)"),
         (Dead("a"), "Dead(reason=a)"),
         (Dead("x" * 10_000), f"Dead(reason={'x' * 73})"),
@@ -441,13 +441,13 @@ def test_outcomes_compare_by_value() -> None:  # contract: R6
     class Mine(Retry): ...
 
     at = datetime(2027, 1, 1, tzinfo=UTC)
-    kinds = [Ack(), Drop(), Retry(), Retry(after=60), Retry(at=at), Snooze(60), Dead("no"), Dead("never"), Mine()]
+    kinds = [Ack(), Drop(), Retry(), Retry(delay=60), Retry(run_at=at), Snooze(60), Dead("no"), Dead("never"), Mine()]
     again = [
         Ack(),
         Drop(),
         Retry(),
         Retry(60),
-        Retry(at=at),
+        Retry(run_at=at),
         Snooze(timedelta(minutes=1)),
         Dead("no"),
         Dead("never"),

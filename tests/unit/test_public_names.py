@@ -34,14 +34,14 @@ PUBLIC = {
         DatabaseStatus Problem ProblemKind Status
         Action ActionOptions Audit AuditEntry AuditPage BatchStatus Batches Bucket BulkResult ChangeOptions
         UpdateOptions
-        ConfiguredJob Count DeclareOptions EnqueueOptions ErrorCategory Explanation FailedAttempt Failure Finding
+        ConfiguredJob Count DeclareOptions EnqueueOptions ErrorCategory Explanation FailedAttempt FailureSummary Finding
         HealthReport JobFilter JobOptions LimitInfo Limits LoopReport Metric Page Progress QueueInfo Queues Reason
         RetentionPlan RetentionView Sample ScheduleInfo ScheduleOptions
         ScheduleState Schedules StoredJobs SubscribeOptions Subscription
         JobSteps SignalInfo StepInfo Steps SweepReport TableSweep WorkerInfo Workers
     """,
     "rowlock.testing": """
-        EnqueuedJob Failure KitError KitValueError TestApp assert_idempotent context fault
+        EnqueuedJob Failure KitError TestApp assert_idempotent context fault
     """,
     "rowlock.adapters": """
         Host HostedAttempt NotReceivedError PortableError declare_task hosting joined_connection run_worker set_defaults
@@ -51,10 +51,10 @@ PUBLIC = {
     "App": """
         status
         aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare
-        declared_jobs declared_limits declared_queues enqueue enqueue_many findings health include job jobs lifecycle
+        declared_jobs declared_limits declared_queues enqueue enqueue_many check health include job jobs lifecycle
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
         in_schema schedule schemas
-        retention_guard schedules send_task settings steps stop subscribe subscriptions task validate worker
+        retention_guard schedules send_task settings steps stop subscribe subscriptions task worker
         worker_thread run_burst workers load on_load
     """,
     "JobGroup": """

@@ -71,7 +71,7 @@ def test_defaults() -> None:
         job = settings.job
         assert (job.workers, job.queues, job.poll_ms, job.lease_ms) == (4, {}, 250, 60_000)
         assert (job.retry_base_ms, job.retry_max_ms, job.unknown_ms) == (1_000, 300_000, 3_600_000)
-        assert (job.payload_max, job.sweep_ms, job.enqueue_wait_ms, job.overrun_ms) == (1_048_576, 60_000, 2_000, None)
+        assert (job.payload_max, job.sweep_ms, job.lock_wait_ms, job.overrun_ms) == (1_048_576, 60_000, 2_000, None)
         assert job.backoff == Backoff(1, timedelta(minutes=5))
         assert (settings.runtime.mode, settings.runtime.shutdown_ms) == (None, 30_000)
         assert (settings.http.app, settings.http.host, settings.http.port) == (None, "127.0.0.1", 8000)
@@ -91,7 +91,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
             "database": {"default": {**TOUR["database"]["default"], "notify": True}},
             "job": {
                 **TOUR["job"],
-                "enqueue_wait_ms": 2000,
+                "lock_wait_ms": 2000,
                 "payload_max": 1_048_576,
                 "sweep_ms": 60000,
                 "timeout_max_ms": 3_600_000,
@@ -118,7 +118,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
         ("job.timeout_max_ms", 3_600_000, 86_400_000),
         ("job.sweep_ms", 100, 600_000),
         ("job.overrun_ms", 1, 7_200_000),
-        ("job.enqueue_wait_ms", 1, 60_000),
+        ("job.lock_wait_ms", 1, 60_000),
         ("database.default.pool", 1, 1_000),
         ("http.port", 0, 65_535),
         ("health.port", 0, 65_535),

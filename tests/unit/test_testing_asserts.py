@@ -11,8 +11,9 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.errors import CorruptPayload
-from rowlock.testing import KitValueError, TestApp
+from rowlock.errors import ArgumentError, CorruptPayload
+from rowlock.testing import TestApp
+from support.signatures import taking
 
 app = App("sqlite:////nowhere/at/all.db")
 
@@ -41,7 +42,11 @@ class Typed(TypedDict):
 
 
 @app.job(
-    max_attempts=1, timeout=30, name="notify", aliases=("tell",), accepts=((OldNotify, lambda o: Notify(o.number)),)
+    max_attempts=1,
+    timeout=30,
+    name="notify",
+    aliases=("tell",),
+    accepts=[taking(OldNotify, lambda o: Notify(o.number))],
 )
 def notify(input: Notify) -> None: ...
 
@@ -55,9 +60,9 @@ def charge() -> None:
 def send_invoice(order: int) -> None: ...
 
 
-words = app.declare("words", input=Words, max_attempts=1, timeout=30)
-typed = app.declare("typed", input=Typed, max_attempts=1, timeout=30)
-earlier = app.declare("earlier", input=OldNotify, max_attempts=1, timeout=30)
+words = app.declare("words", signature=taking(Words), max_attempts=1, timeout=30)
+typed = app.declare("typed", signature=taking(Typed), max_attempts=1, timeout=30)
+earlier = app.declare("earlier", signature=taking(OldNotify), max_attempts=1, timeout=30)
 
 
 @pytest.fixture
@@ -215,19 +220,19 @@ def test_an_undecodable_payload_does_not_match(t: TestApp) -> None:
 
 def test_a_misspelt_field_does_not_pass(t: TestApp) -> None:
     # contract: X1, Z1
-    with pytest.raises(KitValueError, match="'chanel', but job 'notify' has only input, article, channel"):
+    with pytest.raises(ArgumentError, match="'chanel', but job 'notify' has only input, article, channel"):
         t.refute_enqueued(notify, where={"chanel": "web"})
-    with pytest.raises(KitValueError, match="no parameters"):
+    with pytest.raises(ArgumentError, match="no parameters"):
         t.assert_enqueued(charge, where={"x": 1})
-    with pytest.raises(KitValueError, match="Use one of pending"):
+    with pytest.raises(ArgumentError, match="Use one of pending"):
         t.refute_enqueued(notify, state="done")
 
 
 def test_a_foreign_job_is_refused(t: TestApp) -> None:
     # contract: X1, Z1
     other = App().declare("notify", max_attempts=1, timeout=30)
-    with pytest.raises(KitValueError, match="isn't in this application"):
+    with pytest.raises(ArgumentError, match="isn't in this application"):
         t.refute_enqueued(other)
     stranger: Any = notify.handler
-    with pytest.raises(KitValueError, match=r"@jobs\.job"):
+    with pytest.raises(ArgumentError, match=r"@jobs\.job"):
         t.enqueued(stranger)

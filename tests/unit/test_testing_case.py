@@ -295,7 +295,7 @@ def test_nothing_reaches_the_engine_that_the_application_was_given(tmp_path: Pat
         t.drain()
         [(_, error)] = t.failures
         assert isinstance(error, KitError)
-        assert "ctx.session()" in str(error)
+        assert "ctx.session" in str(error)
         assert "TestApp(app, engine=engine)" in str(error)
     assert sa.inspect(production).get_table_names() == []
 

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.testing import KitError, KitValueError, TestApp
+from rowlock.errors import ArgumentError
+from rowlock.testing import KitError, TestApp
 from rowlock.testing.clock import FrozenClock
 from support.zygote import run_python
 
@@ -54,18 +55,18 @@ def test_advances_by_a_duration(t: TestApp, delta: Any, parts: Any, span: timede
 @pytest.mark.parametrize(
     ("delta", "parts", "error", "says"),
     [
-        (-1, {}, KitValueError, "out of bounds"),
-        (timedelta(microseconds=-1), {}, KitValueError, "out of bounds"),
-        (None, {"hours": -2}, KitValueError, "out of bounds"),
-        (None, {}, KitValueError, "needs a duration"),
-        (1, {"hours": 1}, KitValueError, "needs a duration"),
-        (timedelta(days=40_000), {}, KitValueError, "36,525 d"),
-        (None, {"weeks": 1e12}, KitValueError, "at most"),
-        (float("nan"), {}, KitValueError, "finite"),
-        (b"1h", {}, KitValueError, "timedelta"),
-        (True, {}, KitValueError, "timedelta"),
-        (None, {"hour": 1}, KitValueError, "hours="),
-        (None, {"hours": "1"}, KitValueError, "hours="),
+        (-1, {}, ArgumentError, "out of bounds"),
+        (timedelta(microseconds=-1), {}, ArgumentError, "out of bounds"),
+        (None, {"hours": -2}, ArgumentError, "out of bounds"),
+        (None, {}, ArgumentError, "needs a duration"),
+        (1, {"hours": 1}, ArgumentError, "needs a duration"),
+        (timedelta(days=40_000), {}, ArgumentError, "36,525 d"),
+        (None, {"weeks": 1e12}, ArgumentError, "at most"),
+        (float("nan"), {}, ArgumentError, "finite"),
+        (b"1h", {}, ArgumentError, "timedelta"),
+        (True, {}, ArgumentError, "timedelta"),
+        (None, {"hour": 1}, ArgumentError, "hours="),
+        (None, {"hours": "1"}, ArgumentError, "hours="),
     ],
 )
 def test_refuses_an_invalid_advance(t: TestApp, delta: Any, parts: Any, error: type[Exception], says: str) -> None:
@@ -77,7 +78,7 @@ def test_refuses_an_invalid_advance(t: TestApp, delta: Any, parts: Any, error: t
 
 def test_ends_with_year_9999() -> None:
     # contract: X1
-    with pytest.raises(KitValueError, match="9999"):
+    with pytest.raises(ArgumentError, match="9999"):
         TestApp(App(), now=datetime(9999, 12, 31, tzinfo=UTC)).advance(days=1)
 
 

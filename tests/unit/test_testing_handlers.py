@@ -8,7 +8,8 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, QueueTable, StopReason
-from rowlock.testing import KitValueError, context, fault
+from rowlock.errors import ArgumentError
+from rowlock.testing import context, fault
 from rowlock.worker import fault_points
 
 app = App()
@@ -60,7 +61,7 @@ def test_a_context_takes_the_subscriptions_options() -> None:
     send.handler({"id": UUID(int=7)}, ctx)
     assert (ctx.job, ctx.queue, ctx.max_attempts) == ("mails", "mails", 5)
     assert ctx.deadline == ctx.run_at + timedelta(seconds=90)
-    with pytest.raises(KitValueError, match=r"1 to max_attempts, which is 5"):
+    with pytest.raises(ArgumentError, match=r"1 to max_attempts, which is 5"):
         context(send, attempt=6, max_attempts=5)
 
 
@@ -102,7 +103,7 @@ def test_a_context_can_be_stopped() -> None:
 @pytest.mark.parametrize("attempt", [0, 6, -1])
 def test_a_context_refuses_an_invalid_attempt(attempt: int) -> None:
     # contract: R7, Z1
-    with pytest.raises(KitValueError, match=r"1 to max_attempts, which is 5"):
+    with pytest.raises(ArgumentError, match=r"1 to max_attempts, which is 5"):
         context(attempt=attempt, max_attempts=5)
 
 

@@ -38,7 +38,10 @@ def cleanup() -> None: ...
 def send_invoice(order: int) -> None: ...
 
 
-remote = jobs.declare("media.render", input=Publish, max_attempts=3, timeout=600)
+def takes_publish(input: Publish) -> None: ...
+
+
+remote = jobs.declare("media.render", signature=takes_publish, max_attempts=3, timeout=600)
 
 # --- declaring ---------------------------------------------------------------------------------------------
 
@@ -51,8 +54,8 @@ jobs.job(max_attempts=5, timeout=30, schedule=5)  # error
 jobs.job(max_attempts=5, timeout=30, schedule="* * * * *", catch_up="last")  # error
 jobs.job(max_attempts=5, timeout=30, schedule="* * * * *", overlap=True)  # error
 jobs.declare("a", max_attempts=5, timeout=30, schedule="* * * * *")  # error
-jobs.declare("a", input=Publish(1), max_attempts=5, timeout=30)  # error
-jobs.declare(input=Publish, max_attempts=5, timeout=30)  # error
+jobs.declare("a", signature=Publish(1), max_attempts=5, timeout=30)  # error
+jobs.declare(signature=takes_publish, max_attempts=5, timeout=30)  # error
 
 
 @app.task  # error

@@ -92,7 +92,11 @@ def cleanup() -> None: ...
 async def tick(ctx: Context) -> Retry | Drop | None: ...
 
 
-@jobs.job(max_attempts=3, timeout=30, accepts=((Publish, lambda old: Render(old.article)),))
+def from_publish(input: Publish) -> Render:
+    return Render(input.article)
+
+
+@jobs.job(max_attempts=3, timeout=30, accepts=[from_publish])
 def render(ctx: Context, input: Render) -> Dead | None: ...
 
 
@@ -117,8 +121,13 @@ def always_dead() -> NoReturn:
     raise Dead("never again")
 
 
-remote = jobs.declare("media.remote", input=Render, max_attempts=3, timeout=600)
-remote_invoice = jobs.declare("shop.invoice", input=int, max_attempts=3, timeout=600)
+def takes_render(input: Render, /) -> None: ...
+def takes_publish(input: Publish, /) -> None: ...
+def takes_order(order: int, /) -> None: ...
+
+
+remote = jobs.declare("media.remote", signature=takes_render, max_attempts=3, timeout=600)
+remote_invoice = jobs.declare("shop.invoice", signature=takes_order, max_attempts=3, timeout=600)
 remote_clock = jobs.declare("media.clock", max_attempts=3, timeout=600)
 app = App("sqlite:///news.db", include=[jobs, "newsroom.job"])
 
@@ -127,7 +136,7 @@ app = App("sqlite:///news.db", include=[jobs, "newsroom.job"])
 def ping() -> None: ...
 
 
-pong = app.declare("pong", input=Publish, max_attempts=1, timeout=1)
+pong = app.declare("pong", signature=takes_publish, max_attempts=1, timeout=1)
 
 # Each shape of a handler gives its own type of job.
 assert_type(cleanup, Job[[], Callable[[], None]])

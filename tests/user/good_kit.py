@@ -72,7 +72,7 @@ async def test_cases(engine: Engine, aengine: AsyncEngine, connection: Connectio
 
 def test_the_handler_alone() -> None:
     publish.handler(context(attempt=2), Publish(1))
-    publish.handler(context(publish, stop_reason=StopReason.DEADLINE), Publish(1))
+    publish.handler(context(publish, stop_reason=StopReason.TIMEOUT), Publish(1))
     send.handler({"id": 1}, context(send, id="a row's", key="accounts-7"))
     with fault("claimed", RuntimeError()):
         pass

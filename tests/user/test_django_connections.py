@@ -151,7 +151,7 @@ def test_modules_of_a_package_that_cannot_be_imported_are_skipped(tmp_path: Path
     output = site.run("""
         from django.core.management import call_command
         call_command("check", deploy=True, tags=["rowlock"])
-        app.validate()
+        app._check_start()
         assert "legacy.tasks.native.works" in app.declared_jobs
     """)
     assert output.count("rowlock.W007") == 2

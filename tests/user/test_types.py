@@ -19,6 +19,7 @@ import pytest
 
 import rowlock
 from rowlock import App, Context, JobGroup
+from support.signatures import taking
 
 pytestmark = pytest.mark.rest
 
@@ -124,7 +125,7 @@ def test_wrong_types_also_fail_at_runtime_before_any_write(line: str, tmp_path: 
     @jobs.job(max_attempts=5, timeout=30)
     def send_invoice(order: int) -> None: ...
 
-    remote = jobs.declare("media.render", input=Publish, max_attempts=3, timeout=600)
+    remote = jobs.declare("media.render", signature=taking(Publish), max_attempts=3, timeout=600)
     names = {
         "send_invoice": send_invoice,
         "publish": publish,

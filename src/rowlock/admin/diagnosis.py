@@ -21,7 +21,7 @@ from rowlock.model.settlement import MAX_TIMEOUTS, State
 from rowlock.model.validation import counted
 from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
-from rowlock.store.admin.failures import Failure, failures
+from rowlock.store.admin.failures import FailureSummary, failures
 from rowlock.store.admin.stalled import MAX_FOUND, due_versions, held_locks, overruns, parked_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
@@ -302,7 +302,7 @@ class Diagnosis:
             yield Problem(ProblemKind.DEAD, summary, f"{logs}, then reset or delete the rows.", count=queue.dead)
 
 
-def dead_letters(groups: Sequence[Failure]) -> Iterator[Problem]:
+def dead_letters(groups: Sequence[FailureSummary]) -> Iterator[Problem]:
     """Yield one problem for the blocked jobs of these failure groups, and one for the dead."""
     if blocked := [each for each in groups if each.state is State.BLOCKED]:
         advice = "Deploy code that can run them, then replay them. Or purge them."
@@ -314,12 +314,12 @@ def dead_letters(groups: Sequence[Failure]) -> Iterator[Problem]:
         yield replace(of_groups(ProblemKind.DEAD, dead, advice), needs_attention=False)
 
 
-def _unresolved(groups: Sequence[Failure]) -> list[Failure]:
+def _unresolved(groups: Sequence[FailureSummary]) -> list[FailureSummary]:
     """Return the groups without their compensated jobs. Declined orders must not hide a real failure."""
     return [replace(it, count=it.count - it.compensated, compensated=0) for it in groups if it.count > it.compensated]
 
 
-def of_groups(kind: ProblemKind, groups: Sequence[Failure], advice: str, *, where: str = "") -> Problem:
+def of_groups(kind: ProblemKind, groups: Sequence[FailureSummary], advice: str, *, where: str = "") -> Problem:
     """Summarize the failure groups of one state, and name the largest."""
     groups = _unresolved(groups) or groups
     count, largest = sum(each.count for each in groups), max(groups, key=attrgetter("count"))

@@ -20,7 +20,7 @@ from rowlock.admin.filters import (
     checked_max,
     checked_timeout,
 )
-from rowlock.errors import ArgumentError, EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import read_options
 from rowlock.model.job_filter import JobFilter
@@ -33,7 +33,7 @@ from rowlock.store.admin.bulk import BulkResult, ProgressCallback
 from rowlock.store.admin.cancel import cancel_all, cancel_one
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.admin.explain import Explanation, explain
-from rowlock.store.admin.failures import Failure, failures
+from rowlock.store.admin.failures import FailureSummary, failures
 from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.admin.rerun import Rerun
@@ -182,7 +182,7 @@ class StoredJobs:
         """
         return tuple(self._database(database).run(in_snapshot(counts), states))
 
-    def failures(self, *, retrying: bool = False, database: str | None = None) -> tuple[Failure, ...]:
+    def failures(self, *, retrying: bool = False, database: str | None = None) -> tuple[FailureSummary, ...]:
         """Return dead and blocked jobs in groups with the same name and error, the last failure first.
 
         Args:
@@ -459,10 +459,7 @@ class StoredJobs:
         database: str | None = None,
         detached: bool = False,
     ) -> Write[BulkResult]:
-        try:
-            new = read_options({"run_at": run_at, "delay": delay, "priority": priority}, max_timeout=timedelta.max)
-        except EnqueueValueError as error:
-            raise ArgumentError(str(error)) from None
+        new = read_options({"run_at": run_at, "delay": delay, "priority": priority}, max_timeout=timedelta.max)
         if not new:
             raise ArgumentError("There is nothing to update. Pass a new time, a delay or a priority.")
         if (id is None) is (key is None) or (key is None and job is not None):

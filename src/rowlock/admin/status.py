@@ -20,7 +20,7 @@ from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span
-from rowlock.store.admin.failures import Failure
+from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick, pick_all
 from rowlock.store.row_format import MAX_CHECKED
@@ -49,7 +49,7 @@ class DatabaseStatus:
     blocked: int
     queues: tuple[QueueInfo, ...]
     """The queues, with their pending and running jobs. Queue tables also have their dead rows."""
-    failures: tuple[Failure, ...]
+    failures: tuple[FailureSummary, ...]
     """The retrying, dead and blocked jobs, grouped by name and error."""
 
 

@@ -22,10 +22,10 @@ from rowlock.adapters import log
 from rowlock.celery.message import Stored, TaskMessage
 from rowlock.celery.task_jobs import TaskJob, TaskJobs
 from rowlock.errors import (
+    ArgumentError,
+    DatabaseBusy,
     DatabaseUnavailable,
     EncodeError,
-    EnqueueBusy,
-    EnqueueValueError,
     NotFound,
     TransactionConflict,
 )
@@ -177,7 +177,7 @@ class Publisher:
         return key_from(sender.ctx, task_id, sender.sent[task_id])
 
     def prepare(self, message: TaskMessage, key: str) -> Call:
-        """Return the call that stores a message. Raises EncodeError and EnqueueValueError."""
+        """Return the call that stores a message. Raises EncodeError and ArgumentError."""
         jobs = self.jobs
         options: dict[str, Any] = {"key": key, **message.timing(jobs.celery)}
         if message.task in jobs.app.declared_jobs and message.task not in jobs:
@@ -233,7 +233,7 @@ class Publisher:
 
     def _store(self, sender: Sender, call: Call) -> None:
         """Enqueue a call outside of the task's transaction."""
-        passing = DatabaseUnavailable, EnqueueBusy, TransactionConflict
+        passing = DatabaseUnavailable, DatabaseBusy, TransactionConflict
         with _noting_refusal(sender):
             try:
                 self._enqueue(call, sender, *passing, detached=True)
@@ -260,7 +260,7 @@ class Publisher:
     def _prepare_plain(self, message: TaskMessage, options: dict[str, Any]) -> Call:
         """Return a call of a task that has become a plain job. So beat and `send_task` still reach it."""
         if any((message.decoded()[2] or {}).values()):
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"{message.task!r} is a Rowlock job, so it can't have callbacks or be part of a chain or a chord. For "
                 "those, keep it a Celery task."
             )

@@ -15,7 +15,7 @@ from celery.utils.time import rate
 
 from rowlock import App, Context, Job, adapters
 from rowlock.celery.message import Stored
-from rowlock.errors import DeclarationError, EnqueueValueError
+from rowlock.errors import ArgumentError, DeclarationError
 
 COMMAND = "celery worker"
 DAY_S = 86_400
@@ -54,13 +54,13 @@ class TaskJob:
     max_starts: int
 
     def lock(self, args: list[Any], kwargs: dict[str, Any]) -> str:
-        """Return the name of the task's lock for these arguments. Raises EnqueueValueError."""
+        """Return the name of the task's lock for these arguments. Raises ArgumentError."""
         try:
             call = inspect.signature(self.task.run).bind(*args, **kwargs)
             call.apply_defaults()
             return self.options["lock"].format_map(call.arguments)
         except (TypeError, ValueError, LookupError, AttributeError) as error:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"Task {self.job.name!r} has the lock {self.options['lock']!r}, which doesn't fit its arguments "
                 f"({error!r}). Use only the task's parameters as placeholders."
             ) from error

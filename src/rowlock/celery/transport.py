@@ -17,7 +17,7 @@ from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.tracing import Ended
-from rowlock.errors import ArgumentError, EnqueueValueError, NotMigrated
+from rowlock.errors import ArgumentError, NotMigrated
 
 NAME = "rowlock"
 _POLL_S = 0.05
@@ -132,7 +132,7 @@ class Channel(virtual.Channel):
             queue(self).declare()
         found = set(self._lookup(exchange, routing_key))
         if len(found) != 1:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"The exchange {exchange!r} routes the key {routing_key!r} to {len(found)} queues, but a job needs "
                 "exactly one. Pass queue=, or change task_queues."
             )

@@ -54,7 +54,7 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
     except ImportFailure as failure:
         yield _shown(Finding(failure.file, failure.line, failure.code, str(failure)))
         return
-    found = app.findings()
+    found = app.check()
     found += _of_start(app, found)
     if old_broker is not None and not found:
         for queue, length in celery.adapter_of(app).stranded(old_broker).items():

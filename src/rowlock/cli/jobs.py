@@ -351,10 +351,11 @@ def cell(value: object) -> str:
 
 
 def _as_json(record: JobRecord) -> dict[str, Any]:
-    """Return the job by its column names. Headers become an object if they are JSON."""
+    """Return the job as JSON values. The timeout is in seconds, and headers become an object if they are JSON."""
     import msgspec
 
     values = asdict(record)
+    values["timeout_s"] = values.pop("timeout").total_seconds()
     with suppress(msgspec.MsgspecError, RecursionError):
         values["headers"] = msgspec.json.decode(record.headers or "")
     return values

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from rowlock.cli.failing import CommandError
-from rowlock.errors import CronError, DeclarationError, DirectCall, RowlockError, SettingsError
+from rowlock.errors import ArgumentError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
 from rowlock.worker.app_reference import AppReference
 from rowlock.worker.process.signals import SIGNALS
@@ -176,7 +176,7 @@ def _failure(error: BaseException, name: str, reference: Reference) -> ImportFai
 def _finding_code(error: RowlockError) -> str:
     if isinstance(error, SettingsError):
         return "settings"
-    return "declaration" if isinstance(error, (DeclarationError, CronError, DirectCall)) else "import"
+    return "declaration" if isinstance(error, (DeclarationError, ArgumentError, DirectCall)) else "import"
 
 
 def _error_location(error: BaseException) -> tuple[str, int]:

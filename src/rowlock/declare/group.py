@@ -31,7 +31,7 @@ from rowlock.features.schedules.schedule import ScheduleOptions, When, check_sch
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.group_registry import register_group, registered_groups
-from rowlock.model.job import Codecs, Enqueuer, In, Job, P
+from rowlock.model.job import Codecs, Enqueuer, Job, P
 from rowlock.model.job_options import (
     AttemptLimits,
     DeclareOptions,
@@ -167,17 +167,14 @@ class JobDecorators:
     @overload
     def declare(self, name: str, *, signature: Callable[P, Any], **options: Unpack[DeclareOptions]) -> Job[P, None]: ...
     @overload
-    def declare(self, name: str, *, input: type[In], **options: Unpack[DeclareOptions]) -> Job[[In], None]: ...
-    @overload
-    def declare(self, name: str, *, input: None = None, **options: Unpack[DeclareOptions]) -> Job[[], None]: ...
-    def declare(self, name: str, *, signature: Any = None, input: Any = None, **options: Any) -> Job[Any, Any]:
+    def declare(self, name: str, *, signature: None = None, **options: Unpack[DeclareOptions]) -> Job[[], None]: ...
+    def declare(self, name: str, *, signature: Any = None, **options: Any) -> Job[Any, Any]:
         """Declare a job that this program only enqueues, because its handler lives in another program.
 
         Args:
             name: The job's name in the other program, 1..1,024 bytes.
-            signature: A function with the handler's parameters. It is never called.
-            input: Instead of `signature`, the type of the handler's first parameter, whatever its name. With neither,
-                the job takes no arguments.
+            signature: A function with the handler's parameters. It is never called. Without one, the job takes no
+                arguments.
             **options: `DeclareOptions` has them with units and bounds.
 
         Returns:
@@ -190,12 +187,8 @@ class JobDecorators:
         site, names = site_of(frame), local_names(frame)
         name = job_name(name, what=f"a job ({site}): name")
         where = f"job {shown(name)} ({site})"
-        if signature is None:
-            parameters = Parameters.of_type(input, where=where, names=names)
-        elif input is None:
-            parameters = Parameters(read_parameters(signature, job=where, names=names), where=where, names=names)
-        else:
-            raise DeclarationError(f"{where}: pass either signature= or input=, not both.")
+        found = [] if signature is None else read_parameters(signature, job=where, names=names)
+        parameters = Parameters(found, where=where, names=names)
         return self._group._add_job(where, name, parameters, options, names, None, site)
 
     @overload

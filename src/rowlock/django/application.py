@@ -152,7 +152,7 @@ class DjangoApp(App):
         return ["rowlock.django.entry:load_for_handlers()", *self._hooks.modules]
 
     @override
-    def validate(self, *, queues: Collection[str] | None = None) -> None:
+    def _check_start(self, *, queues: Collection[str] | None = None) -> None:
         if isinstance(self.database, SharedDatabase):
             raise StartRefused(
                 "A worker can't run on in-memory SQLite or in Django's tests. Use a database file, or call "
@@ -166,7 +166,7 @@ class DjangoApp(App):
                 module,
                 reason,
             )
-        super().validate(queues=queues)
+        super()._check_start(queues=queues)
         self.configure_for_worker()
 
     @override

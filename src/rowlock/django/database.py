@@ -60,7 +60,7 @@ class DjangoDatabase(Database):
             "default",
             url or self.vendor.target(self.wrapper),
             pool=entry.pool,
-            wait_ms=settings.job.enqueue_wait_ms,
+            wait_ms=settings.job.lock_wait_ms,
             pooler=entry.pooler is not None,
             notify=entry.notify,
             features=FEATURES,

@@ -10,7 +10,7 @@ from asgiref.sync import sync_to_async
 from rowlock.django.application import get_app
 from rowlock.django.drain import Drain
 from rowlock.django.shared_database import SharedDatabase
-from rowlock.errors import KitError, KitValueError
+from rowlock.errors import ArgumentError, KitError
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
 from rowlock.model.log import log
@@ -101,5 +101,5 @@ def _job_of(task: Any) -> Job[Any, Any]:
     if isinstance(task, Job):
         return task
     if (found := get_app().find_task(getattr(task, "module_path", ""))) is None:
-        raise KitValueError(f"{task!r} is neither a task nor a job. Pass a function that is decorated with @task.")
+        raise ArgumentError(f"{task!r} is neither a task nor a job. Pass a function that is decorated with @task.")
     return found.job

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rowlock.errors import EnqueueValueError, WrongDatabase
+from rowlock.errors import ArgumentError, WrongDatabase
 from rowlock.model.job import Call, Job
 
 
@@ -21,19 +21,17 @@ def shared_connection(
     job = options = None
     for index, call in enumerate(calls):
         if type(call) is not Call:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"{who}: item {index} is of type {type(call).__name__}. Create each item with job.prepare(…)."
             )
         if call.placeholder is not None:
             hint = call.placeholder._hint()  # noqa: SLF001
-            raise EnqueueValueError(
-                f"Job {call.job.name!r}: parameter {call.job._parameters.late!r} is missing ({hint})."
-            )
+            raise ArgumentError(f"Job {call.job.name!r}: parameter {call.job._parameters.late!r} is missing ({hint}).")
         if call.job is job and call.options is options:
             continue
         job, options, first = call.job, call.options, calls[0].job
         if declared.get(job.name) is not job:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"{who}: job {job.name!r} belongs to another application. Use that application to enqueue it."
             )
         if job.database != first.database:
@@ -44,7 +42,7 @@ def shared_connection(
         own = options.get("connection", connection)
         differs = not detached and options.get("detached") != calls[0].options.get("detached")
         if differs or (connection is not None and own is not connection):
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"{who}: item {index} (job {job.name!r}) was prepared for another transaction. Pass connection= or "
                 f"detached= to {who}, not to the items."
             )

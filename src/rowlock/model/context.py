@@ -276,7 +276,7 @@ class Context:
     def transaction(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a step whose database writes, enqueues and signals commit with its result, and so happen exactly once.
 
-        The function writes with `ctx.connection` or `ctx.session()`. In Django, it runs in `atomic()`.
+        The function writes with `ctx.connection` or `ctx.session`. In Django, it runs in `atomic()`.
 
         Args:
             name: As for `step`.
@@ -295,7 +295,7 @@ class Context:
     def atransaction(
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> _Async[T]:
-        """`transaction` for an async function, which writes with `ctx.aconnection` or `ctx.asession()`."""
+        """`transaction` for an async function, which writes with `ctx.aconnection` or `ctx.asession`."""
         return self._steps.atransaction(name, function, args, kwargs)
 
     def sleep(self, name: str, until: Duration | datetime) -> None:
@@ -510,22 +510,20 @@ class Context:
         """
         return self._require_transaction("ctx.connection").connection("ctx.connection")
 
+    @property
     def session(self) -> Session:
-        """Return the ORM session of the attempt's transaction, for a sync handler. Each call returns the same one.
-
-        Raises:
-            TransactionMisuse: The handler is async, or has no transaction. See `connection`.
-        """
-        return self._require_transaction("ctx.session()").session("ctx.session()")
+        """The one ORM session of the attempt's transaction, for a sync handler. See `connection`."""
+        return self._require_transaction("ctx.session").session("ctx.session")
 
     @property
     def aconnection(self) -> AsyncConnection:
         """The connection of the attempt's transaction, for an async handler. See `connection`."""
         return self._require_transaction("ctx.aconnection").async_connection("ctx.aconnection")
 
+    @property
     def asession(self) -> AsyncSession:
-        """Return the ORM session of the attempt's transaction, for an async handler. See `session`."""
-        return self._require_transaction("ctx.asession()").async_session("ctx.asession()")
+        """The one ORM session of the attempt's transaction, for an async handler. See `connection`."""
+        return self._require_transaction("ctx.asession").async_session("ctx.asession")
 
     def __repr__(self) -> str:
         return f"<Context id={self.id} job={self.job!r} attempt={self.attempt}/{self.max_attempts}>"

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.model.batches import HEADER, Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.settlement import State
@@ -128,7 +128,7 @@ class EnqueueRequest(msgspec.Struct, gc=False):
         return enqueued_at + timedelta(milliseconds=self.expires) if isinstance(self.expires, int) else self.expires
 
     def check_expiry(self, job: str, enqueued_at: datetime | None) -> None:
-        """Raise EnqueueValueError if the job would expire while it waits to become due.
+        """Raise ArgumentError if the job would expire while it waits to become due.
 
         Without `enqueued_at`, only two durations or two times can be compared.
         """
@@ -138,7 +138,7 @@ class EnqueueRequest(msgspec.Struct, gc=False):
         due_at, expires_at = self.run_at or start + timedelta(milliseconds=self.delay_ms or 0), self.expires_at(start)
         if due_at > start and expires_at is not None and expires_at <= due_at:
             option = "run_at" if self.run_at else "debounce" if self.debounce_ms else "delay"
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"Job {job!r} could never run, because with this `{option}` it would expire before it is due. An "
                 "expiry counts from the enqueue, so set a later one with using(expires=…)."
             )
@@ -163,29 +163,29 @@ def using_hint(keywords: Iterable[str]) -> str:
 
 
 def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
-    """Return the fields of an `EnqueueRequest` that the options set. Raises EnqueueValueError."""
+    """Return the fields of an `EnqueueRequest` that the options set. Raises ArgumentError."""
     if unknown := options.keys() - _OPTIONS:
         option = min(unknown, key=str)
         near = _FOREIGN_OPTION_NAMES.get(option) or next(
             iter(difflib.get_close_matches(str(option), _OPTIONS, n=1)), None
         )
         hint = f" (did you mean {near}?)" if near else f". The options are {', '.join(sorted(_OPTIONS))}."
-        raise EnqueueValueError(f"unknown option {shown(option)}{hint}")
+        raise ArgumentError(f"unknown option {shown(option)}{hint}")
     fields = _read_times(options) | _read_debounce(options)
     if (key := options.get("key")) is not None:
-        fields["key"] = check_text(key_text(key), what="key", high=KEY_BYTES, error_class=EnqueueValueError)
+        fields["key"] = check_text(key_text(key), what="key", high=KEY_BYTES, error_class=ArgumentError)
     if (own_priority := options.get("priority")) is not None:
         fields["priority"] = check_int(
-            own_priority, what="priority", low=0, high=PRIORITY_MAX, error_class=EnqueueValueError
+            own_priority, what="priority", low=0, high=PRIORITY_MAX, error_class=ArgumentError
         )
     if (own_queue := options.get("queue")) is not None:
-        fields["queue"] = check_text(own_queue, what="queue", high=QUEUE_BYTES, error_class=EnqueueValueError)
+        fields["queue"] = check_text(own_queue, what="queue", high=QUEUE_BYTES, error_class=ArgumentError)
     if (schema := options.get("schema")) is not None:
-        check_text(schema, what="schema", high=63, error_class=EnqueueValueError)
+        check_text(schema, what="schema", high=63, error_class=ArgumentError)
     if (lock := options.get("lock")) is not None:
-        fields["lock"] = check_text(lock, what="lock", high=KEY_BYTES, error_class=EnqueueValueError)
+        fields["lock"] = check_text(lock, what="lock", high=KEY_BYTES, error_class=ArgumentError)
     if (timeout := options.get("timeout")) is not None:
-        span = check_span(timeout, what="timeout", low=MILLISECOND, high=max_timeout, error_class=EnqueueValueError)
+        span = check_span(timeout, what="timeout", low=MILLISECOND, high=max_timeout, error_class=ArgumentError)
         fields["timeout_ms"] = whole_ms(span)
     batch, headers = _batch(options.get("batch")), options.get("headers")
     if headers is not None or batch is not None:
@@ -197,7 +197,7 @@ def _read_times(options: Mapping[str, object]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     run_at, delay = options.get("run_at"), options.get("delay")
     if run_at is not None and delay is not None:
-        raise EnqueueValueError("Pass either run_at or delay, not both.")
+        raise ArgumentError("Pass either run_at or delay, not both.")
     if run_at is not None:
         fields["run_at"] = instant(run_at, what="run_at")
     if delay is not None:
@@ -212,39 +212,39 @@ def _read_debounce(options: Mapping[str, object]) -> dict[str, Any]:
     debounce, longest = options.get("debounce"), options.get("debounce_max")
     if debounce is None:
         if longest is not None:
-            raise EnqueueValueError('debounce_max needs debounce. Add it, for example debounce="5s".')
+            raise ArgumentError('debounce_max needs debounce. Add it, for example debounce="5s".')
         return {}
     for other in ("run_at", "delay"):
         if options.get(other) is not None:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"debounce and {other} can't be combined, because both set the job's due time. Pass only one of them."
             )
     if options.get("batch") is not None:
-        raise EnqueueValueError(
+        raise ArgumentError(
             "debounce and batch can't be combined, because a later call can replace a debounced one. Remove one of "
             "them."
         )
     debounce_ms = _positive_ms(debounce, what="debounce")
     max_ms = None if longest is None else _positive_ms(longest, what="debounce_max")
     if max_ms is not None and max_ms < debounce_ms:
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"debounce_max is {shown(longest)}, but it must be at least debounce, which is {shown(debounce)}."
         )
     return {"delay_ms": debounce_ms, "debounce_ms": debounce_ms, "debounce_max_ms": max_ms}
 
 
 def _positive_ms(value: object, *, what: str) -> int:
-    return whole_ms(check_span(value, what=what, low=MILLISECOND, high=MAX_DELAY, error_class=EnqueueValueError))
+    return whole_ms(check_span(value, what=what, low=MILLISECOND, high=MAX_DELAY, error_class=ArgumentError))
 
 
 def instant(value: object, *, what: str) -> datetime:
     """Return an aware datetime in UTC, no earlier than 1970. Later than 9999-12-31 is refused."""
     if not isinstance(value, datetime):
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"{what} is {shown(value)}, not a datetime. Pass a datetime with a time zone, or use delay."
         )
     if value.utcoffset() is None:
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"{what} is {shown(value)}, which has no time zone. Pass an aware datetime, for example datetime(…, "
             "tzinfo=timezone.utc)."
         )
@@ -253,7 +253,7 @@ def instant(value: object, *, what: str) -> datetime:
     except OverflowError:  # the UTC time is outside the range of `datetime`
         if value.year == 1:
             return EARLIEST
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"{what} is {shown(value)}, which is later than 9999-12-31 in UTC. Use an earlier time."
         ) from None
 
@@ -263,25 +263,25 @@ def _delay_ms(value: object, *, what: str) -> int:
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, int | float) and -math.inf < seconds < 0:
         return 0
-    return whole_ms(check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=EnqueueValueError))
+    return whole_ms(check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError))
 
 
 def _batch(value: object) -> Batch | None:
     if value is not None and not isinstance(value, Batch):
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"batch is {shown(value)}, not a batch. Pass the value of `with app.batch(…) as batch:`, or ctx.batch."
         )
     return value
 
 
 def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
-    """Return a copy of the request with other headers. Raises EnqueueValueError."""
+    """Return a copy of the request with other headers. Raises ArgumentError."""
     return msgspec.structs.replace(request, headers=headers_text(headers, request.batch))
 
 
 def headers_text(value: object, batch: Batch | None) -> str | None:
-    """Validate the headers and add the batch id. Return JSON, or None without headers. Raises EnqueueValueError."""
-    headers = check_headers(value, what="headers", error_class=EnqueueValueError)
+    """Validate the headers and add the batch id. Return JSON, or None without headers. Raises ArgumentError."""
+    headers = check_headers(value, what="headers", error_class=ArgumentError)
     for own in (HEADER, RUN_HEADER, CONTINUED_HEADER):  # a handler may forward all of `ctx.headers`
         headers.pop(own, None)
     if batch is not None:

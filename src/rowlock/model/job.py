@@ -27,10 +27,10 @@ import msgspec
 import typing_extensions
 
 from rowlock.errors import (
+    ArgumentError,
     DeclarationError,
     DirectCall,
     EncodeError,
-    EnqueueValueError,
     NotIncluded,
 )
 from rowlock.model.backoff import Backoff
@@ -239,7 +239,7 @@ class ConfiguredJob(Generic[P, H]):
             `using`.
 
         Raises:
-            EnqueueValueError: An option is unknown, has a wrong type or is out of bounds.
+            ArgumentError: An option is unknown, has a wrong type or is out of bounds.
             NotIncluded: No application has included the job's group.
         """
         job = self._job
@@ -251,7 +251,7 @@ class ConfiguredJob(Generic[P, H]):
             joined["detached"] = detached
         try:
             fields = self._read(given) if given else {}
-        except EnqueueValueError as error:
+        except ArgumentError as error:
             error.args = (f"job {job.name!r}: {error}",)
             raise
         return ConfiguredJob(job, given | joined, fields)
@@ -267,7 +267,7 @@ class ConfiguredJob(Generic[P, H]):
             A `Call` for `app.enqueue_many`, `app.batch(then=…)` or `ctx.child`.
 
         Raises:
-            EnqueueValueError: An argument is missing or unknown. The message names the parameter.
+            ArgumentError: An argument is missing or unknown. The message names the parameter.
             EncodeError: A value doesn't fit its parameter, or the payload is larger than `job.payload_max`.
             NotIncluded: No application has included the job's group.
         """
@@ -284,13 +284,13 @@ class ConfiguredJob(Generic[P, H]):
             `Enqueued(id, created, state)`. For a duplicate key, `created` is False and `id` is the existing job's.
 
         Raises:
-            EnqueueValueError: An argument is missing or unknown. Nothing is written.
+            ArgumentError: An argument is missing or unknown. Nothing is written.
             EncodeError: A value doesn't fit its parameter. Nothing is written.
             ConnectionTypeError: The connection is of an unsupported kind.
             WrongDatabase: The connection leads to another database than the job's.
             NotIncluded: No application has included the job's group.
             NotMigrated: Rowlock's tables are missing.
-            EnqueueBusy: An uncommitted enqueue of the same key outlasted `job.enqueue_wait_ms`. A debounced call
+            DatabaseBusy: An uncommitted enqueue of the same key outlasted `job.lock_wait_ms`. A debounced call
                 doesn't wait for it.
             TransactionConflict: The database ended the caller's transaction.
         """
@@ -450,7 +450,7 @@ class ConfiguredJob(Generic[P, H]):
             max_timeout = timedelta(milliseconds=self._app().settings.job.timeout_max_ms)
         fields = read_options(options, max_timeout=max_timeout)
         if (lock := fields.get("lock")) and any(f"{{{name}}}" in lock for name in job._template_fields):
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"lock is {shown(lock)}, but placeholders work only in the job's declaration. Pass the finished "
                 'string, for example lock=f"customer:{order.customer}".'
             )
@@ -463,7 +463,7 @@ class ConfiguredJob(Generic[P, H]):
             arguments = parameters.bind(args, kwargs, parameters.placeholder)
             payload = parameters.encode(arguments, payload_max)
             request = self._request(payload, arguments)
-        except (EncodeError, EnqueueValueError) as error:
+        except (EncodeError, ArgumentError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {with_stop(error)}{hint}",)
             raise
@@ -487,7 +487,7 @@ class ConfiguredJob(Generic[P, H]):
     ) -> list[Call]:
         job, payload_max = self._job, self._app()._payload_max
         if isinstance(items, str | bytes | Mapping):
-            raise EnqueueValueError(f"Job {job.name!r}: enqueue_many() takes a list. For one call, use enqueue().")
+            raise ArgumentError(f"Job {job.name!r}: enqueue_many() takes a list. For one call, use enqueue().")
         shared = self.using(connection, detached=detached, **options)
         prepare, complete, takes_any = shared._prepare, shared._complete, bool(job._parameters.names)  # noqa: SLF001
         return [
@@ -500,7 +500,7 @@ class ConfiguredJob(Generic[P, H]):
     def _complete(self, call: Call) -> Call:
         """Apply this object's `using` options to a prepared call. The call's own options take precedence."""
         if call.job is not self._job:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"Job {self._job.name!r}: {call!r} belongs to another job. Use app.enqueue_many to enqueue different "
                 "jobs together."
             )
@@ -748,7 +748,7 @@ class Job(ConfiguredJob[P, H]):
         lock, limit = fill(lock, values), fill(limit, values) or self.limit
         for what, name in (("lock", lock), ("limit", limit)):
             if name is not None:
-                check_text(name, what=what, high=KEY_BYTES, error_class=EnqueueValueError)
+                check_text(name, what=what, high=KEY_BYTES, error_class=ArgumentError)
         return lock, limit
 
     def _limit_texts(self) -> tuple[str | None, str | None]:

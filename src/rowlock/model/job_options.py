@@ -33,8 +33,6 @@ MAX_ATTEMPTS = 100
 TIMEOUT_MAX = timedelta(days=1)
 """The upper bound of the setting `job.timeout_max_ms`."""
 DEDUPE_MAX = timedelta(days=3_650)
-Earlier = Callable[..., Any] | tuple[Any, Callable[[Any], Any]]
-"""An entry of the `accepts` option: a converter for an earlier signature of the job."""
 
 
 class DeclareOptions(TypedDict, total=False):
@@ -57,11 +55,11 @@ class DeclareOptions(TypedDict, total=False):
     """Erase the stored arguments when the job succeeds, for example a token. Such a job can't be rerun."""
     aliases: Sequence[str]
     """Earlier names of the job. Calls that were stored under them still belong to it."""
-    accepts: Sequence[Earlier]
+    accepts: Sequence[Callable[..., Any]]
     """Converters for jobs that were enqueued with an earlier signature.
 
-    A converter is a function with the earlier parameters. For a single parameter, it can also be a pair `(earlier_type,
-    function)`. The function returns `job.prepare(…)`, or the job's first argument.
+    A converter is a function with the earlier parameters, under their earlier names. It returns `job.prepare(…)`, or
+    the job's first argument.
     """
     database: str
     """The name of the database that stores the jobs. The default is the group's database."""
@@ -134,7 +132,7 @@ class Policy:
     count_interruptions: bool
     drop_arguments: bool
     aliases: tuple[str, ...]
-    accepts: tuple[Earlier, ...]
+    accepts: tuple[Callable[..., Any], ...]
     database: str
     queue: str
     priority: int
@@ -229,22 +227,15 @@ def _aliases(value: object, *, job: str, name: str) -> tuple[str, ...]:
     return tuple(aliases)
 
 
-def _accepts(value: object, *, job: str) -> tuple[Earlier, ...]:
-    usage = "Pass functions with the earlier parameters, or pairs of a type and a function, as in ((Old, upgrade),)."
+def _accepts(value: object, *, job: str) -> tuple[Callable[..., Any], ...]:
+    usage = "Pass a list of functions with the earlier parameters."
     if isinstance(value, str) or not isinstance(value, Sequence):
         raise DeclarationError(f"{job}: `accepts` is {shown(value)}. {usage}")
-    pairs: list[Earlier] = []
-    for pair in cast("Sequence[object]", value):
-        if isinstance(pair, FunctionType):
-            pairs.append(pair)
-            continue
-        if not isinstance(pair, tuple) or len(cast("tuple[object, ...]", pair)) != 2:
-            raise DeclarationError(f"{job}: `accepts` has {shown(cast('object', pair))} in it. {usage}")
-        old, upgrade = cast("tuple[Any, object]", pair)
-        if not callable(upgrade):
-            raise DeclarationError(f"{job}: `accepts` has {shown(upgrade)} as an upgrade. {usage}")
-        pairs.append((old, upgrade))
-    return tuple(pairs)
+    functions = tuple(cast("Sequence[Callable[..., Any]]", value))
+    for each in functions:
+        if not isinstance(each, FunctionType):
+            raise DeclarationError(f"{job}: `accepts` has {shown(each)} in it. {usage}")
+    return functions
 
 
 def check_caps(

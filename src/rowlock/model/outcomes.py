@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TypeAlias, cast
 
-from rowlock.errors import OutcomeError
+from rowlock.errors import ArgumentError
 from rowlock.model.attachments import Attachment
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.error_text import clean_summary
@@ -94,28 +94,28 @@ class Discarded(Drop):
 
 
 class Retry(Outcome):
-    """Run the job again: at once, `after` a delay, or `at` a given time. On the last attempt, the job is dead.
+    """Run the job again: at once, after a `delay`, or at the time `run_at`. On the last attempt, the job is dead.
 
-    `after` is seconds, a timedelta or a string such as "5m", 0 to ten years. `at` is an aware datetime up to the end of
-    9999, and one in the past means now. Give at most one of them. An invalid value raises `OutcomeError`, which fails
-    the attempt.
+    `delay` is seconds, a timedelta or a string such as "5m", 0 to ten years. `run_at` is an aware datetime up to the
+    end of 9999, and one in the past means now. Pass at most one of them. An invalid value raises `ArgumentError`, which
+    fails the attempt.
     """
 
-    after: timedelta | None
-    at: datetime | None
+    delay: timedelta | None
+    run_at: datetime | None
 
-    def __init__(self, after: Duration | None = None, *, at: datetime | None = None) -> None:
+    def __init__(self, delay: Duration | None = None, *, run_at: datetime | None = None) -> None:
         super().__init__()
-        if after is not None and at is not None:
-            raise OutcomeError("Retry takes either `after` or `at`. Pass only one of them.")
-        self.after = None if after is None else _delay(after, "Retry: `after`")
-        self.at = None if at is None else _instant(at)
+        if delay is not None and run_at is not None:
+            raise ArgumentError("Retry takes either `delay` or `run_at`. Pass only one of them.")
+        self.delay = None if delay is None else _delay(delay, "Retry: `delay`")
+        self.run_at = None if run_at is None else _instant(run_at)
 
 
 class Snooze(Outcome):
     """Run the job later, without counting this attempt.
 
-    `delay` is seconds, a timedelta or a string such as "5m", 0 to ten years. An invalid value raises `OutcomeError`,
+    `delay` is seconds, a timedelta or a string such as "5m", 0 to ten years. An invalid value raises `ArgumentError`,
     which fails the attempt.
     """
 
@@ -147,14 +147,14 @@ class Dead(Outcome):
     """Mark the job as dead, without further retries.
 
     `reason` is stored and shown to operators, like the text of a `SafeError`: at most 500 characters, with NUL and
-    surrogates escaped. Raises `OutcomeError` if it isn't a str.
+    surrogates escaped. Raises `ArgumentError` if it isn't a str.
     """
 
     reason: str
 
     def __init__(self, reason: str) -> None:
         if not isinstance(reason, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise OutcomeError(f"Dead: reason must be a str, not {type(reason).__name__}.")
+            raise ArgumentError(f"Dead: reason must be a str, not {type(reason).__name__}.")
         self.reason = clean_summary(reason)
         super().__init__(self.reason)
 
@@ -171,20 +171,20 @@ AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
 
 def _delay(value: Duration, what: str) -> timedelta:
-    return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=OutcomeError)
+    return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
 
 
 def _instant(value: datetime) -> datetime:
     if not isinstance(value, datetime):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-        raise OutcomeError(f"Retry: `at` must be an aware datetime, not {type(value).__name__}.")
+        raise ArgumentError(f"Retry: `run_at` must be an aware datetime, not {type(value).__name__}.")
     if value.utcoffset() is None:
-        raise OutcomeError(
-            "Retry: `at` has no time zone. Pass an aware datetime, for example datetime.now(timezone.utc)."
+        raise ArgumentError(
+            "Retry: `run_at` has no time zone. Pass an aware datetime, for example datetime.now(timezone.utc)."
         )
     try:
         return value.astimezone(UTC)
     except OverflowError:
-        raise OutcomeError("Retry: `at` is later than 9999-12-31 in UTC. Use an earlier time.") from None
+        raise ArgumentError("Retry: `run_at` is later than 9999-12-31 in UTC. Use an earlier time.") from None
 
 
 def ignore_result(value: object, _max_bytes: int) -> object:

@@ -9,7 +9,7 @@ from types import CoroutineType
 
 import msgspec
 
-from rowlock.errors import HandlerKilled, OutcomeError, ResultError, StepError, StepFailed
+from rowlock.errors import ArgumentError, HandlerKilled, ResultError, StepError, StepFailed
 from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
@@ -319,9 +319,9 @@ def is_outcome(value: object) -> bool:
     return issubclass(type(value), Outcome)
 
 
-def not_an_outcome(value: object) -> OutcomeError:
+def not_an_outcome(value: object) -> ArgumentError:
     """Return the error for a handler that returned something other than None or an outcome."""
-    return OutcomeError(
+    return ArgumentError(
         f"The handler returned a value of type {class_path(type(value))}. Return None or an outcome, such as Ack() or "
         f"Retry(){', and add the missing await' if type(value) is CoroutineType else ''}."
     )
@@ -354,10 +354,10 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
             )
         case Retry() if last:
             return Settlement(id, token, State.DEAD, "retry", category=ErrorCategory.ATTEMPTS_EXHAUSTED)
-        case Retry(at=datetime() as at):
+        case Retry(run_at=datetime() as at):
             return Settlement(id, token, State.PENDING, "retry", at=at)
-        case Retry(after=after):
-            return Settlement(id, token, State.PENDING, "retry", delay_ms=whole_ms(after) if after else 0)
+        case Retry(delay=delay):
+            return Settlement(id, token, State.PENDING, "retry", delay_ms=whole_ms(delay) if delay else 0)
         case _:
             return None
 

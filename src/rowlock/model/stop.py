@@ -12,7 +12,7 @@ class StopReason(StrEnum):
     SHUTDOWN = "shutdown"
     CANCELLED = "cancelled"
     LOST = "lost"
-    DEADLINE = "deadline"
+    TIMEOUT = "timeout"
 
 
 class CancelKind(StrEnum):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import TypeVar, cast
 
-from rowlock.errors import DeclarationError, EnqueueValueError, RowlockError
+from rowlock.errors import ArgumentError, DeclarationError, RowlockError
 from rowlock.model.durations import SPANS, parsed, show
 
 T = TypeVar("T")
@@ -161,7 +161,7 @@ class Options:
         return value
 
 
-def check_headers(value: object, *, what: str, error_class: ErrorClass = EnqueueValueError) -> dict[str, str]:
+def check_headers(value: object, *, what: str, error_class: ErrorClass = ArgumentError) -> dict[str, str]:
     """Check a small mapping of strings to strings: at most 32 entries and 8 KiB, without NUL and lone surrogates."""
     if not isinstance(value, Mapping):
         raise error_class(f"{what} is {shown(value)}, not a mapping. Pass a dict of strings.")

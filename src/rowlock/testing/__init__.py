@@ -4,7 +4,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rowlock.errors import KitError, KitValueError
+    from rowlock.errors import KitError
     from rowlock.testing.case import Failure, TestApp
     from rowlock.testing.finding import EnqueuedJob
     from rowlock.testing.handlers import context, fault
@@ -14,7 +14,6 @@ else:
         "EnqueuedJob": "testing.finding",
         "Failure": "testing.case",
         "KitError": "errors",
-        "KitValueError": "errors",
         "TestApp": "testing.case",
         "assert_idempotent": "testing.idempotent",
         "context": "testing.handlers",
@@ -35,7 +34,6 @@ __all__ = [
     "EnqueuedJob",
     "Failure",
     "KitError",
-    "KitValueError",
     "TestApp",
     "assert_idempotent",
     "context",

@@ -48,7 +48,7 @@ class CaseAppView:
     def load(self) -> None:
         """Do nothing, because the view is created from a loaded application."""
 
-    def validate(self, *, queues: Collection[str] | None = None) -> None:
+    def _check_start(self, *, queues: Collection[str] | None = None) -> None:
         """Skip the startup checks, because a test may use an incomplete application."""
 
 

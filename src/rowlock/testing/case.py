@@ -15,7 +15,7 @@ from sqlalchemy.engine import URL
 from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import Limits
 from rowlock.app import App
-from rowlock.errors import DeclarationError, KitError, KitValueError, MissingDriver
+from rowlock.errors import ArgumentError, DeclarationError, KitError, MissingDriver
 from rowlock.features.queue_tables.consumer import TableConsumer
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules.changes import register
@@ -78,7 +78,7 @@ class TestApp:
             `failures`.
 
     Raises:
-        KitValueError: An argument is invalid, or both `engine` and `connection` are given.
+        ArgumentError: An argument is invalid, or both `engine` and `connection` are given.
     """
 
     __test__ = False  # keeps pytest from collecting this class
@@ -94,11 +94,11 @@ class TestApp:
         allow_failures: bool = False,
     ) -> None:
         if not isinstance(app, App):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise KitValueError(f"TestApp takes a rowlock.App, not {shown(app)}.")
+            raise ArgumentError(f"TestApp takes a rowlock.App, not {shown(app)}.")
         if leases not in ("largest", "declared"):
-            raise KitValueError(f'`leases` is {shown(leases)}, but it must be "largest" or "declared".')
+            raise ArgumentError(f'`leases` is {shown(leases)}, but it must be "largest" or "declared".')
         if engine is not None and connection is not None:
-            raise KitValueError("engine= and connection= can't be combined. Pass only one of them to TestApp.")
+            raise ArgumentError("engine= and connection= can't be combined. Pass only one of them to TestApp.")
         self.app = app
         self._failures: list[Failure] = []
         self._looked_at = 0
@@ -189,7 +189,7 @@ class TestApp:
     def url(self, name: str | None = None) -> URL:
         """Return the URL of the test's database `name`, for example to create an async engine.
 
-        `name` is optional for the only or the default database. An unknown one raises `KitValueError`.
+        `name` is optional for the only or the default database. An unknown one raises `ArgumentError`.
         """
         db = self._one(name)
         # Rowlock adds `connect_timeout` for its sync driver, but asyncpg refuses it.
@@ -213,7 +213,7 @@ class TestApp:
             **parts: The step as keywords of `timedelta`, such as `hours=2`.
 
         Raises:
-            KitValueError: The step is negative, too large, missing, or given in both ways.
+            ArgumentError: The step is negative, too large, missing, or given in both ways.
         """
         self._running_attempts.move(self._clock.target(delta, parts))
         return self.now
@@ -235,7 +235,7 @@ class TestApp:
 
         Raises:
             KitError: In a coroutine; use `await t.adrain()` there.
-            KitValueError: `limit` is out of bounds, or `job` isn't a job of this application.
+            ArgumentError: `limit` is out of bounds, or `job` isn't a job of this application.
         """
         self._may_drain(limit)
         return self._run(lambda: self._drain(limit, job, schedules), "drain")
@@ -258,7 +258,7 @@ class TestApp:
         """
         self._may_drain(1)
         seconds = check_span(
-            timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, error_class=KitValueError
+            timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError
         ).total_seconds()
         case = self._opened()
         with ExitStack() as ending:
@@ -321,7 +321,7 @@ class TestApp:
         """Return all enqueued calls of the declared `job`, oldest first. Each has its `arguments` and its `record`.
 
         Raises:
-            KitValueError: `job` isn't a job of this application.
+            ArgumentError: `job` isn't a job of this application.
         """
         return finding.of_job(self._of(job), job)
 
@@ -420,18 +420,18 @@ class TestApp:
             return pick(self.databases, name)
         except DeclarationError:
             there = ", ".join(self.databases) or "none"
-            raise KitValueError(
+            raise ArgumentError(
                 f"The application has no database {shown(name or 'default')}. Its databases are: {there}."
             ) from None
 
     def _of(self, job: Job[Any, Any]) -> Database:
         finding.require_job(job)
         if self.app.declared_jobs.get(job.name) is not job:
-            raise KitValueError(f"Job {job.name!r} isn't in this application. Pass its group to app.include().")
+            raise ArgumentError(f"Job {job.name!r} isn't in this application. Pass its group to app.include().")
         return in_current_schema(self.databases, self._one(job.database).name)
 
     def _may_drain(self, limit: int) -> None:
-        check_int(limit, what="limit", low=1, high=MAX_LIMIT, error_class=KitValueError)
+        check_int(limit, what="limit", low=1, high=MAX_LIMIT, error_class=ArgumentError)
         self._opened()
         if self._draining:
             raise KitError(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 
-from rowlock.errors import KitError, KitValueError
+from rowlock.errors import ArgumentError
 from rowlock.model.durations import Duration
 from rowlock.model.validation import check_span
 
@@ -38,7 +38,7 @@ class FrozenClock:
         self._ahead = timedelta(0)
 
     def now(self) -> datetime:
-        """Return the time in UTC. Raises `KitValueError` if `now` isn't an aware datetime, or doesn't return one."""
+        """Return the time in UTC. Raises `ArgumentError` if `now` isn't an aware datetime, or doesn't return one."""
         return self.followed() + self._ahead
 
     def followed(self) -> datetime:
@@ -50,9 +50,9 @@ class FrozenClock:
         self._ahead += max(moment - self.now(), timedelta(0))
 
     def target(self, delta: Duration | None, parts: Parts) -> datetime:
-        """Return the time after a step. Raises `KitValueError` if it is negative or too long."""
+        """Return the time after a step. Raises `ArgumentError` if it is negative or too long."""
         if (delta is None) == (not parts):
-            raise KitValueError(
+            raise ArgumentError(
                 "advance() needs a duration. Pass a timedelta, a number of seconds, or the arguments of a timedelta, "
                 "as in advance(hours=2)."
             )
@@ -62,22 +62,22 @@ class FrozenClock:
                 what="The duration passed to advance()",
                 low=timedelta(0),
                 high=LONGEST,
-                error_class=KitValueError,
+                error_class=ArgumentError,
             )
-        except KitError:
+        except ArgumentError:
             raise
         except TypeError as error:
-            raise KitValueError(
+            raise ArgumentError(
                 f"advance() takes the arguments of timedelta, such as hours=2 or minutes=5: {error}"
             ) from None
         except OverflowError:
-            raise KitValueError(
+            raise ArgumentError(
                 f"advance() can move the clock by at most {LONGEST.days} days. Pass a smaller step."
             ) from None
         try:
             return self.now() + step
         except OverflowError:
-            raise KitValueError(
+            raise ArgumentError(
                 f"The clock can't advance by {step} from {self.now()}, because that is past the year 9999. Pass a "
                 "smaller step."
             ) from None
@@ -85,9 +85,9 @@ class FrozenClock:
 
 def _aware(now: object) -> datetime:
     if not isinstance(now, datetime):
-        raise KitValueError(f"`now` must be an aware datetime or return one, not {type(now).__name__}.")
+        raise ArgumentError(f"`now` must be an aware datetime or return one, not {type(now).__name__}.")
     if now.utcoffset() is None:
-        raise KitValueError(
+        raise ArgumentError(
             f"now={now!r} has no time zone. Pass an aware datetime, for example datetime(2027, 1, 1, "
             "tzinfo=timezone.utc)."
         )

@@ -22,7 +22,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from rowlock.errors import KitError, KitValueError, NotMigrated
+from rowlock.errors import ArgumentError, KitError, NotMigrated
 from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
 from rowlock.store import schema
@@ -128,7 +128,7 @@ class ConnectionDatabase(Database):
 
     def __init__(self, name: str, connection: object, *, clock: Clock, schema: str | None = None) -> None:
         if not isinstance(connection, Connection):
-            raise KitValueError(
+            raise ArgumentError(
                 f"TestApp can't use a {type(connection).__module__}.{type(connection).__name__}. Pass a "
                 "sqlalchemy.Connection as connection=, such as session.connection(). For a plain driver or async code, "
                 "pass the test database's URL or engine as engine= instead."
@@ -292,7 +292,7 @@ def _by_name(names: tuple[str, ...], given: Connection | Engines | None) -> Mapp
         return {}
     named = given if isinstance(given, Mapping) else {names[0] if len(names) == 1 else "default": given}
     if unknown := [name for name in named if name not in names]:
-        raise KitValueError(
+        raise ArgumentError(
             f"The application has no database {unknown[0]!r}. Its databases are: {', '.join(names) or 'none'}. Pass "
             "engine={name: engine} with one of these names."
         )

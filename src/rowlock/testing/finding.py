@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import KitValueError
+from rowlock.errors import ArgumentError
 from rowlock.features.debounce.merge import merge_all
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
@@ -96,14 +96,14 @@ class Wanted:
 def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
 ) -> Wanted:
-    """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `KitValueError`."""
+    """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `ArgumentError`."""
     names = job._template_fields
     for name in where or {}:
         if name not in names:
             there = f"only {', '.join(names)}" if names else "no parameters"
-            raise KitValueError(f"`where` uses the parameter {name!r}, but job {job.name!r} has {there}.")
+            raise ArgumentError(f"`where` uses the parameter {name!r}, but job {job.name!r} has {there}.")
     if state is not None and state not in tuple(State):
-        raise KitValueError(f"There is no state {shown(state)}. Use one of {', '.join(State)}.")
+        raise ArgumentError(f"There is no state {shown(state)}. Use one of {', '.join(State)}.")
     return Wanted(where or {}, key, queue, None if state is None else str(state))
 
 
@@ -126,9 +126,9 @@ def numbers(db: Database) -> Mapping[str, int]:
 
 
 def require_job(job: object) -> None:
-    """Raise `KitValueError` for anything but a declared job."""
+    """Raise `ArgumentError` for anything but a declared job."""
     if not isinstance(job, Job):
-        raise KitValueError(f"Expected a declared job, not {shown(job)}. Pass the object that @jobs.job(…) returned.")
+        raise ArgumentError(f"Expected a declared job, not {shown(job)}. Pass the object that @jobs.job(…) returned.")
 
 
 def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[JobRecord]:

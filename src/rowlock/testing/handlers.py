@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from rowlock.errors import KitValueError
+from rowlock.errors import ArgumentError
 from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.batches import HEADER, Batch
@@ -61,21 +61,21 @@ def context(
         headers: What `ctx.headers` has.
         stop_reason: Why the handler should stop. Implies `stopping`.
         stopping: What `ctx.stopping` is.
-        connection: What a transactional handler finds as `ctx.connection`, `ctx.session()` or their async forms. The
+        connection: What a transactional handler finds as `ctx.connection`, `ctx.session` or their async forms. The
             test ends its transaction.
         state: Stands for what `App(lifespan=…)` yields.
         batch: The batch that the job belongs to.
         schema: What `ctx.schema` is.
 
     Raises:
-        KitValueError: A value is out of bounds.
+        ArgumentError: A value is out of bounds.
     """
     declared = None if isinstance(job, str) else job
     if max_attempts is None:
         # Rows without max_attempts are tried forever.
         max_attempts = max(attempt, 1 if declared is None else declared.max_attempts or NO_CAP)
     if not 1 <= attempt <= max_attempts:
-        raise KitValueError(
+        raise ArgumentError(
             f"attempt={attempt} is out of bounds. Use a number from 1 to max_attempts, which is {max_attempts}."
         )
     if queue is None:

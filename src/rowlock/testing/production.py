@@ -45,7 +45,7 @@ def _guard(own: Database, in_cases: Callable[[], Iterable[Database]]) -> Callabl
             conn.close()
         raise KitError(
             f"This would use {masked(str(own.url))}, the real engine of database {own.name!r}, instead of the test "
-            "database. Use ctx.session() in a transactional job, and t.engine() in a test. If that engine is meant "
+            "database. Use ctx.session in a transactional job, and t.engine() in a test. If that engine is meant "
             "for tests, pass it with TestApp(app, engine=engine)."
         )
 

@@ -14,7 +14,6 @@ from rowlock.features.queue_tables.sql.startup_check import refuse_missing
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.context import Context
-from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import error_class
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.records import JobRecord
@@ -80,7 +79,7 @@ def failed_row(
         run_at=(None if found is None else aware(found.rl_run_at)) or context.run_at,
         attempt=context.attempt,
         max_attempts=context.max_attempts,
-        timeout_ms=whole_ms(subscription.timeout),
+        timeout=subscription.timeout,
         headers=None,
         lease_expires_at=None,
         claimed_by=None,

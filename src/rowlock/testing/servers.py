@@ -15,7 +15,7 @@ from sqlalchemy import Engine, NullPool, text
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import SQLAlchemyError
 
-from rowlock.errors import KitError, KitValueError, MissingDriver
+from rowlock.errors import ArgumentError, KitError, MissingDriver
 from rowlock.model.settings.url import masked
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.targets import url_of
@@ -36,7 +36,7 @@ class NoServerError(KitError):
 
 @contextmanager
 def new_database(kind: str) -> Generator[URL]:
-    """Create an empty database, and drop it at the end. Raises `NoServerError` or `KitValueError`."""
+    """Create an empty database, and drop it at the end. Raises `NoServerError` or `ArgumentError`."""
     server = server_of(kind)
     name = f"rowlock_case_{os.getpid()}_{secrets.token_hex(4)}"
     encoding = "TEMPLATE template0 ENCODING 'UTF8'" if kind == "postgresql" else "CHARACTER SET utf8mb4"
@@ -50,7 +50,7 @@ def new_database(kind: str) -> Generator[URL]:
 def server_of(kind: str) -> URL:
     """Return the server that the environment names, or else one that runs on this machine. Raises `NoServerError`."""
     if kind not in VARIABLES:
-        raise KitValueError(f"There is no kind of server named {kind!r}. Use one of {', '.join(VARIABLES)}.")
+        raise ArgumentError(f"There is no kind of server named {kind!r}. Use one of {', '.join(VARIABLES)}.")
     found = _find(kind, os.environ.get(VARIABLES[kind]))
     if isinstance(found, URL):
         return found

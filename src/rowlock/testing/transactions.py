@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
-from rowlock.errors import KitError, KitValueError
+from rowlock.errors import ArgumentError, KitError
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.connections.handler_transaction import INITIAL_STATE, HandlerTransaction
@@ -80,7 +80,7 @@ class GivenTransaction:
 
     def __init__(self, given: Given) -> None:
         if not isinstance(given, Connection | Session | AsyncConnection | AsyncSession):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise KitValueError(
+            raise ArgumentError(
                 f"`connection` is of type {type(given).__name__}. Pass a SQLAlchemy Connection, Session, "
                 "AsyncConnection or AsyncSession."
             )
@@ -108,5 +108,5 @@ class GivenTransaction:
         """Return a session, for an async handler."""
         return self._given if isinstance(self._given, AsyncSession) else AsyncSession(self.async_connection(what))
 
-    def _wrong(self, what: str, wanted: str) -> KitValueError:
-        return KitValueError(f"{what} needs {wanted}, not {type(self._given).__name__}. Pass one as connection=.")
+    def _wrong(self, what: str, wanted: str) -> ArgumentError:
+        return ArgumentError(f"{what} needs {wanted}, not {type(self._given).__name__}. Pass one as connection=.")

@@ -148,5 +148,5 @@ def _time_out(attempt: Attempt) -> None:
     if threading.get_ident() == resources.thread:
         attempt.on_deadline()
         return
-    attempt.ask_to_stop(StopReason.DEADLINE)
+    attempt.ask_to_stop(StopReason.TIMEOUT)
     resources.threads.call(attempt.on_deadline)

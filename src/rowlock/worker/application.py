@@ -89,6 +89,6 @@ class AppView(Protocol):
         """Declare the jobs that the application's `on_load` hooks add."""
         ...
 
-    def validate(self, *, queues: Collection[str] | None = None) -> None:
+    def _check_start(self, *, queues: Collection[str] | None = None) -> None:
         """Run the startup checks that need no database, for these `queues` (None: all). Raises `StartRefused`."""
         ...

@@ -10,7 +10,7 @@ from parity.kit import note, noted, notes, outcome, scenario, start_worker, unti
 from parity.program import app, celery
 from parity.scenarios import hangs
 from parity.scenarios.connections import store, write_lock
-from rowlock.errors import EnqueueBusy
+from rowlock.errors import DatabaseBusy
 from rowlock.worker import this_process
 from support.kill import is_gone
 
@@ -76,13 +76,13 @@ def a_task_that_was_lost_with_its_worker_fails():
     return outcome(result) if app and until(result.ready, 120) else result.state
 
 
-@scenario("sent", on_rowlock="EnqueueBusy", sqlite=True)
+@scenario("sent", on_rowlock="DatabaseBusy", sqlite=True)
 def delay_waits_only_briefly_for_sqlites_write_lock():
     with write_lock():
         try:
             store.delay()
-        except EnqueueBusy:
-            return "EnqueueBusy"
+        except DatabaseBusy:
+            return "DatabaseBusy"
     return noted("stored") and "sent"
 
 

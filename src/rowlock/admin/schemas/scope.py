@@ -7,7 +7,7 @@ from typing import ParamSpec, TypeVar
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import DatabaseUnavailable, EnqueueBusy, LoginRefused, NotFound, TransactionConflict
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable, LoginRefused, NotFound, TransactionConflict
 from rowlock.store.connections.database import Database, StoreFunction
 from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.store.sql_context import database_now, with_lock_timeout
@@ -80,7 +80,7 @@ class Scope:
                 continue
             try:
                 results[db.name] = call(db)
-            except (*DATABASE_FAILURES, EnqueueBusy, TransactionConflict) as error:
+            except (*DATABASE_FAILURES, DatabaseBusy, TransactionConflict) as error:
                 self.failed[db.name] = error
                 if self.has_several and isinstance(error, DatabaseUnavailable | LoginRefused) and _is_down(db):
                     self._outages[db.declared_name] = error

@@ -12,7 +12,7 @@ from typing import TypeVar
 from rowlock.admin.queues import QueueInfo
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.counts import Count, FailureGroup
-from rowlock.store.admin.failures import Failure
+from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.workers import WorkerInfo
@@ -22,7 +22,7 @@ FAILURE_KEY = attrgetter("job", "state", "category", "error")
 
 
 @dataclass(frozen=True, slots=True)
-class SharedFailure(Failure):
+class SharedFailure(FailureSummary):
     """A failure group of one or more schemas."""
 
     schemas: tuple[str, ...]
@@ -72,7 +72,7 @@ def sum_queues(found: Mapping[str, Iterable[QueueInfo]]) -> list[tuple[QueueInfo
     return sorted(sums, key=lambda pair: (pair[0].name, pair[0].table or ""))
 
 
-def sum_failures(found: Mapping[str, Iterable[Failure]]) -> list[SharedFailure]:
+def sum_failures(found: Mapping[str, Iterable[FailureSummary]]) -> list[SharedFailure]:
     """Return the failure groups, latest first."""
     groups = grouped(found, FAILURE_KEY)
     for group in groups:
@@ -81,7 +81,7 @@ def sum_failures(found: Mapping[str, Iterable[Failure]]) -> list[SharedFailure]:
 
 
 def shared_failures(
-    groups: Iterable[Sequence[tuple[str, Failure | FailureGroup]]], latest: Iterable[JobRecord]
+    groups: Iterable[Sequence[tuple[str, FailureSummary | FailureGroup]]], latest: Iterable[JobRecord]
 ) -> list[SharedFailure]:
     """Return the sum of each group, latest first. A group starts with the schema that has its `latest` job."""
     sums: list[SharedFailure] = []
@@ -94,7 +94,7 @@ def shared_failures(
     return sorted(sums, key=_failed_at, reverse=True)
 
 
-def _failed_at(failure: Failure) -> datetime:
+def _failed_at(failure: FailureSummary) -> datetime:
     return failure.last or failure.latest.created_at
 
 

@@ -12,7 +12,7 @@ import msgspec
 from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback, Parent
@@ -40,12 +40,12 @@ class _Callback(InsertPolicy):
 
 
 def callback_of(then: object) -> Call:
-    """Return the `then` of a batch as a call. Raises EnqueueValueError."""
+    """Return the `then` of a batch as a call. Raises ArgumentError."""
     call = as_call(then)
     if call is None:
-        raise EnqueueValueError(f"app.batch: `then` must be a job or job.prepare(…), not {type(then).__name__}.")
+        raise ArgumentError(f"app.batch: `then` must be a job or job.prepare(…), not {type(then).__name__}.")
     if call.request.key is not None or call.request.batch is not None:
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"app.batch: the callback {call.job.name!r} can't have a key or a batch, because it is enqueued exactly "
             "once. Remove that option."
         )

@@ -16,7 +16,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueValueError, InvalidState, NotFound
+from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.model.batched import batched
 from rowlock.model.batches import Batch
@@ -195,7 +195,7 @@ def _end_all(conn: Connection, db: SqlContext, ids: Sequence[int], row_format: B
     """`_end_together`, but a batch whose end is refused doesn't hold up the others."""
     try:
         return _end_together(conn, db, ids, row_format)
-    except (DBAPIError, EnqueueValueError) as error:
+    except (DBAPIError, ArgumentError) as error:
         errors = db.dialect.errors
         if isinstance(error, DBAPIError) and (errors.is_transient(error) or not errors.is_statement_fault(error)):
             raise

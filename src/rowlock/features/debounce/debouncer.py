@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy
+from rowlock.errors import DatabaseBusy
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
 from rowlock.store.probes import Probe
@@ -116,7 +116,7 @@ def _merge(conn: Connection, db: SqlContext, key_hashes: Collection[str], *, pro
     try:
         with db.transaction(conn):
             return Merge(conn, db, database_now(conn, db), release=True, promote=promote).run(key_hashes)
-    except EnqueueBusy:
+    except DatabaseBusy:
         return None
     except DBAPIError as error:
         errors = db.dialect.errors

@@ -10,7 +10,7 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.features.debounce.commit_order import mark_at_commit
@@ -22,14 +22,14 @@ from rowlock.store.sql_context import SqlContext, database_now
 
 
 class AppendCalls:
-    """The statements that follow the ordinary keyed insert of debounced requests. Raises EnqueueValueError."""
+    """The statements that follow the ordinary keyed insert of debounced requests. Raises ArgumentError."""
 
     def __init__(self, db: SqlContext, requests: Sequence[tuple[Job[Any, Any], EnqueueRequest]]) -> None:
         self._db = db
         self._last: dict[tuple[Job[Any, Any], str], EnqueueRequest] = {}
         for job, request in requests:
             if request.key is None:
-                raise EnqueueValueError(
+                raise ArgumentError(
                     f"Job {job.name!r} needs a key for debounce, to tell which calls belong together. Add one, as in "
                     'using(key="doc:7", debounce=…).'
                 )

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.model.calls import shared_connection
 from rowlock.model.job import Call, Job, as_call
 from rowlock.model.payload.fingerprint import without_marks
@@ -28,16 +28,16 @@ decode_call = msgspec.json.Decoder(StoredCall).decode
 
 
 def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str) -> Call:
-    """Return a prepared call, or a job without arguments, as a call that can recur. Raises `EnqueueValueError`."""
+    """Return a prepared call, or a job without arguments, as a call that can recur. Raises `ArgumentError`."""
     call = as_call(given)
     if call is None:
-        raise EnqueueValueError(f"{where}: `call` is a {type(given).__name__}. Pass a job, or job.prepare(…).")
+        raise ArgumentError(f"{where}: `call` is a {type(given).__name__}. Pass a job, or job.prepare(…).")
     shared_connection([call], jobs, None, False, who=where)
     for option, value in call.options.items():
         if option in _UNSUPPORTED and value is not None:
-            raise EnqueueValueError(f"{where}: a scheduled call can't have `{option}`. Remove it from using(…).")
+            raise ArgumentError(f"{where}: a scheduled call can't have `{option}`. Remove it from using(…).")
         if isinstance(value, datetime):
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"{where}: `{option}` can't be a fixed time, because the job runs repeatedly. Use a duration."
             )
     return call

@@ -13,7 +13,7 @@ from types import EllipsisType
 from typing import overload
 from zoneinfo import ZoneInfo, available_timezones
 
-from rowlock.errors import CronError
+from rowlock.errors import ArgumentError
 from rowlock.features.schedules.cron_describe import describe
 from rowlock.features.schedules.cron_parser import FIELDS, LAST, parse
 from rowlock.model.validation import check_int, shown
@@ -42,13 +42,13 @@ class Cron:
     the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs once in each hour that
     passes.
 
-    Two crons are equal if they have the same zone and their fields match the same values. Raises `CronError` if the
+    Two crons are equal if they have the same zone and their fields match the same values. Raises `ArgumentError` if the
     expression is invalid or never occurs, or the time zone is unknown.
     """
 
     def __init__(self, text: str, timezone: str | EllipsisType = ...) -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise CronError(f'cron is {shown(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".')
+            raise ArgumentError(f'cron is {shown(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".')
         self.text = text
         self._parsed = parse(text)
         self.fields: tuple[frozenset[int], ...] = self._parsed.fields
@@ -85,13 +85,13 @@ class Cron:
         return describe(self._parsed, self.timezone)
 
     def with_default_zone(self, timezone: str) -> Cron:
-        """Return the expression in `timezone`, unless it names a time zone. Raises `CronError` for an unknown one."""
+        """Return the expression in `timezone`, unless it names a zone. Raises `ArgumentError` for an unknown one."""
         return self if self._names_zone or timezone == "UTC" else Cron(self.text, timezone)
 
     def matches(self, minute: datetime) -> bool:
         """Return whether `minute`, an aware datetime, matches. Its seconds are ignored.
 
-        Raises `CronError` for a naive datetime.
+        Raises `ArgumentError` for a naive datetime.
         """
         at = _utc(minute, "minute").replace(second=0, microsecond=0)
         day = self._day(at)
@@ -104,29 +104,29 @@ class Cron:
     def next(self, after: datetime, n: int | None = None) -> datetime | list[datetime]:
         """Return the first scheduled time after `after`, or with `n` the first `n` (1..10,000) as a list.
 
-        `after` must be aware, and the result is in UTC. Raises `CronError` for a naive datetime, and if no minute is
-        left before the year 10000. With `n`, the list is shortened instead.
+        `after` must be aware, and the result is in UTC. Raises `ArgumentError` for a naive datetime, and if no minute
+        is left before the year 10000. With `n`, the list is shortened instead.
         """
         found = self.between(_utc(after, "after"))
         if n is not None:
-            check_int(n, what="Cron.next: n", low=1, high=COUNT_MAX, error_class=CronError)
+            check_int(n, what="Cron.next: n", low=1, high=COUNT_MAX, error_class=ArgumentError)
             return list(islice(found, n))
         first = next(found, None)
         if first is None:
-            raise CronError(
+            raise ArgumentError(
                 f"cron {self.text!r} doesn't occur after {after.isoformat()}, where the calendar ends. Use an earlier "
                 "time."
             )
         return first
 
     def previous(self, before: datetime) -> datetime:
-        """Return the last scheduled time before `before`, which must be aware. Raises `CronError` like `next`."""
+        """Return the last scheduled time before `before`, which must be aware. Raises `ArgumentError` like `next`."""
         until = _utc(before, "before")
         for day in self._days(self._day(until), date.min):
             earlier = [at for at in self._minutes_of(day) if at < until]
             if earlier:
                 return earlier[-1]
-        raise CronError(
+        raise ArgumentError(
             f"cron {self.text!r} doesn't occur before {before.isoformat()}, where the calendar begins. Use a later "
             "time."
         )
@@ -236,7 +236,7 @@ class Cron:
         _, _, days, months, weekdays = self.fields
         longest = max(monthrange(_LEAP_YEAR, month)[1] for month in months)
         if len(weekdays) == FIELDS[4].size and not self._parsed.last_day and min(days) > longest:
-            raise CronError(
+            raise ArgumentError(
                 f"cron {self.text!r} never occurs, because it asks for day {min(days)} of months with at most "
                 f"{longest} days. Change the day or the month."
             )
@@ -244,9 +244,11 @@ class Cron:
 
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
-        raise CronError(f'Cron: timezone is {shown(name)}, not a string. Pass a name, for example "Europe/Berlin".')
+        raise ArgumentError(f'Cron: timezone is {shown(name)}, not a string. Pass a name, for example "Europe/Berlin".')
     if name == "localtime":
-        raise CronError(f'Cron: the time zone {name!r} differs between machines. Use a name such as "Europe/Berlin".')
+        raise ArgumentError(
+            f'Cron: the time zone {name!r} differs between machines. Use a name such as "Europe/Berlin".'
+        )
     if len(name) <= _ZONE_MAX:  # `zoneinfo` imports a package for each part of the name, recursively
         with suppress(OSError, ValueError, KeyError):  # the name is malformed, unknown, or a region such as "Europe"
             return ZoneInfo(name)
@@ -255,18 +257,18 @@ def _zone_info(name: object) -> ZoneInfo:
     hint = f"Did you mean {near[0]}?" if near else 'Use a name such as "Europe/Berlin".'
     if not known:
         hint = "This system has no time zones, so install the package tzdata."
-    raise CronError(f"Cron: the time zone {shown(name)} is unknown. {hint}")
+    raise ArgumentError(f"Cron: the time zone {shown(name)} is unknown. {hint}")
 
 
 def _utc(value: object, what: str) -> datetime:
     if not isinstance(value, datetime):
-        raise CronError(f"Cron: `{what}` is {shown(value)}, not a datetime. Pass an aware datetime.")
+        raise ArgumentError(f"Cron: `{what}` is {shown(value)}, not a datetime. Pass an aware datetime.")
     if value.utcoffset() is None:
-        raise CronError(
+        raise ArgumentError(
             f"Cron: `{what}` is {shown(value)}, which has no time zone. Pass an aware datetime, for example "
             "datetime(…, tzinfo=timezone.utc)."
         )
     try:
         return value.astimezone(UTC)
     except OverflowError:  # the time in UTC would be outside the years 1 to 9999
-        raise CronError(f"Cron: `{what}` is {shown(value)}. Use a time in the years 1 to 9999 in UTC.") from None
+        raise ArgumentError(f"Cron: `{what}` is {shown(value)}. Use a time in the years 1 to 9999 in UTC.") from None

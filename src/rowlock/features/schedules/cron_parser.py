@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from rowlock.errors import CronError
+from rowlock.errors import ArgumentError
 from rowlock.model.durations import parsed
 
 TEXT_BYTES = 512
@@ -80,28 +80,30 @@ class Parsed(NamedTuple):
 
 
 def _split(text: str) -> list[str]:
-    """Return the five fields of an expression or a macro. Raises `CronError`."""
+    """Return the five fields of an expression or a macro. Raises `ArgumentError`."""
     quoted = _quoted(text)
     # Every legal character is ASCII, so a string with too many characters has too many bytes.
     if len(text) > TEXT_BYTES or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES:
-        raise CronError(f"cron {quoted} has more than {TEXT_BYTES} bytes. Use ranges and steps instead of long lists.")
+        raise ArgumentError(
+            f"cron {quoted} has more than {TEXT_BYTES} bytes. Use ranges and steps instead of long lists."
+        )
     parts = [part for part in re.split(r"[ \t]+", text) if part]
     if parts and parts[0].startswith("@"):
         if len(parts) > 1 or parts[0].lower() not in _MACROS:
-            raise CronError(f"cron {quoted} is an unknown macro. Use five fields, or one of {', '.join(_MACROS)}.")
+            raise ArgumentError(f"cron {quoted} is an unknown macro. Use five fields, or one of {', '.join(_MACROS)}.")
         parts = _MACROS[parts[0].lower()].split()
     if len(parts) == 1 and parsed(parts[0]) is not None:
-        raise CronError(f"cron {quoted} is a duration. For an interval, write Every({quoted}).")
+        raise ArgumentError(f"cron {quoted} is a duration. For an interval, write Every({quoted}).")
     if parts and "=" in parts[0]:
-        raise CronError(
+        raise ArgumentError(
             f'cron {quoted} contains a time zone. Pass it separately: Cron("0 9 * * *", timezone="Europe/Berlin").'
         )
     if len(parts) > len(FIELDS) and any(part.strip(",") != part for part in parts):
-        raise CronError(f"cron {quoted} has spaces inside a list. Remove the spaces around its commas.")
+        raise ArgumentError(f"cron {quoted} has spaces inside a list. Remove the spaces around its commas.")
     if len(parts) != len(FIELDS):
         names = ", ".join(field.name for field in FIELDS)
         seconds = ' For seconds, use Every("10s").' if len(parts) > len(FIELDS) else ""
-        raise CronError(
+        raise ArgumentError(
             f"cron {quoted} has {len(parts)} fields, not five. The fields are {names}, for example 0 9 * * "
             f"1-5.{seconds}"
         )
@@ -109,7 +111,7 @@ def _split(text: str) -> list[str]:
 
 
 def parse(text: str) -> Parsed:
-    """Parse five fields or a macro. Raises `CronError`."""
+    """Parse five fields or a macro. Raises `ArgumentError`."""
     quoted, parts = _quoted(text), _split(text)
     fields: list[frozenset[int]] = []
     last_day, nth_weekdays = False, set[tuple[int, int]]()
@@ -183,7 +185,7 @@ class _Item(NamedTuple):
         names = f", or a name such as {field.words[1][:3].upper()}" if field.words else ""
         raise self._refusal(f"{text} is an unknown name", instead + names)
 
-    def _misspelt(self) -> CronError:
+    def _misspelt(self) -> ArgumentError:
         if not self.text:
             return self._refusal("a list needs a value between its commas", "remove the extra comma")
         if "?" in self.text:
@@ -198,8 +200,8 @@ class _Item(NamedTuple):
             return self._refusal("a range can have only one step", _SYNTAX)
         return self._refusal("that isn't valid cron syntax", _SYNTAX)
 
-    def _refusal(self, rule: str, instead: str) -> CronError:
-        return CronError(
+    def _refusal(self, rule: str, instead: str) -> ArgumentError:
+        return ArgumentError(
             f"cron {self.cron}: the {self.field.name} is {_quoted(self.text)}, but {rule}. Instead, {instead}."
         )
 

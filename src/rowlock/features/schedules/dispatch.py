@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy, EnqueueValueError
+from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.features.schedules import changes, heartbeats, sql
 from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
@@ -284,7 +284,7 @@ def _insert(
     insertion, errors = Insertion(db, group[0].call.job._insert_policy, requests, exact=True), db.dialect.errors
     try:
         insertion.join(conn)
-    except (DBAPIError, EnqueueBusy, EnqueueValueError) as error:
+    except (DBAPIError, DatabaseBusy, ArgumentError) as error:
         if isinstance(error, DBAPIError):
             key_is_busy = insertion.has_keys and errors.is_lock_timeout(error)
             if not key_is_busy and not errors.is_statement_fault(error):

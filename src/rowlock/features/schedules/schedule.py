@@ -12,7 +12,7 @@ from heapq import merge
 from itertools import groupby
 from typing import Any, Literal, TypeAlias, TypedDict
 
-from rowlock.errors import CronError, DeclarationError, EnqueueValueError
+from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.features.schedules.cron import MINUTE, Cron
 from rowlock.features.schedules.every import EPOCH, Every
 from rowlock.model.durations import MILLISECOND, Duration
@@ -210,7 +210,7 @@ def _trigger(value: object, where: str) -> Trigger:
         )
     try:
         return Cron(value) if isinstance(value, str) else Every(value)
-    except (CronError, DeclarationError) as error:
+    except (ArgumentError, DeclarationError) as error:
         raise DeclarationError(f"{where}: schedule: {error}") from None
 
 
@@ -220,7 +220,7 @@ def check_schedulable(
     """Raise `DeclarationError` unless this program can call the job without arguments."""
     try:
         parameters.bind((), {})
-    except EnqueueValueError as error:
+    except ArgumentError as error:
         raise DeclarationError(
             f"{where}: schedule={str(schedule)!r} calls the job without arguments, so {error} Add a default, or pass "
             "arguments with app.schedule(name, job.prepare(…), when)."

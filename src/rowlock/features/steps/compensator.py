@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy, EnqueueValueError
+from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.features.steps import cancelling, compensating
 from rowlock.features.steps.compensating import Advanced
 from rowlock.model.batches import HEADER
@@ -89,9 +89,9 @@ class Compensator(Service):
         db = self.db
         try:
             return await self.query(db.arun(compensating.advance, id, Replay(db, KnownVersions(self._context.app, db))))
-        except (DBAPIError, EnqueueBusy, EnqueueValueError) as error:
+        except (DBAPIError, DatabaseBusy, ArgumentError) as error:
             errors = db.dialect.errors
-            if isinstance(error, EnqueueBusy) or errors.is_lock_timeout(error):
+            if isinstance(error, DatabaseBusy) or errors.is_lock_timeout(error):
                 return None  # an open transaction has the compensation's key, and must not hold up the other jobs
             if isinstance(error, DBAPIError) and (errors.is_transient(error) or not errors.is_statement_fault(error)):
                 raise

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import DatabaseUnavailable, EnqueueBusy, StepFailed
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable, StepFailed
 from rowlock.features.steps.journal import Journal
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.operation import Operation
@@ -63,7 +63,7 @@ class Statements:
             try:
                 with sockets.within(next(timeouts)):
                     return work()
-            except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
+            except (DatabaseUnavailable, DatabaseBusy, DBAPIError) as error:
                 self._before_retry(error)
             time.sleep(RETRY_S)
 
@@ -73,7 +73,7 @@ class Statements:
         while True:
             try:
                 return await bounded(self._db, work(), next(timeouts))
-            except (DatabaseUnavailable, EnqueueBusy, DBAPIError) as error:
+            except (DatabaseUnavailable, DatabaseBusy, DBAPIError) as error:
                 self._before_retry(error)
             await asyncio.sleep(RETRY_S)
 

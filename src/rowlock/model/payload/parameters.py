@@ -17,7 +17,7 @@ from typing import Any, cast, get_args, get_origin
 
 import msgspec
 
-from rowlock.errors import EnqueueValueError
+from rowlock.errors import ArgumentError
 from rowlock.model.context import Context
 from rowlock.model.late_argument import LateArgument
 from rowlock.model.payload.annotations import Place
@@ -35,8 +35,6 @@ from rowlock.model.payload.fingerprint import (
     VAR_ARGS,
     VAR_KWARGS,
     Schema,
-    canonical,
-    fingerprint,
 )
 from rowlock.model.payload.shape import MARK_DEFAULTS, Outer, Shape, TypeMismatch, wrong_json
 from rowlock.model.signature import is_annotated_as
@@ -44,8 +42,6 @@ from rowlock.model.validation import counted, did_you_mean
 
 Arguments = dict[str, Any]
 
-UNNAMED = "_input"
-"""The placeholder name for the handler's first parameter, in a job declared with `declare(input=…)`."""
 WRAPPER_KWARGS = "_decorator_kwargs"
 """The name of a `**kwargs` that only stands for a decorator's unknown keywords. The function may refuse them."""
 
@@ -56,15 +52,11 @@ _KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 class Parameters(WireType[Arguments]):
     """Binds, encodes and decodes the arguments of a job, and calls a function with them.
 
-    `parameters` have resolved annotations. With `any_name`, the only parameter also reads a value that was stored under
-    another name. Raises `DeclarationError` for a type that can't be stored.
+    `parameters` have resolved annotations. Raises `DeclarationError` for a type that can't be stored.
     """
 
-    def __init__(
-        self, parameters: Sequence[Parameter], *, where: str, names: Mapping[str, Any], any_name: bool = False
-    ) -> None:
+    def __init__(self, parameters: Sequence[Parameter], *, where: str, names: Mapping[str, Any]) -> None:
         parameters = [each for parameter in parameters for each in _unpacked(parameter, where, names)]
-        self._any_name = any_name
         self.context = _annotated_as(Context, parameters, where)
         """The name of the parameter that gets the Context."""
         late_class = _late_class(parameters)
@@ -93,8 +85,6 @@ class Parameters(WireType[Arguments]):
         self._marks = marks if DIGITS + 1 + len(marks) <= MAX_LENGTH else {}
         self.loosely_typed = compiler.loosely_typed
         first = self._shapes[self.first].schema(()) if self.first else None
-        self.unnamed_fingerprint = fingerprint(canonical(["record", {UNNAMED: first} if first else {}]))
-        """The fingerprint that this job has in a program that declares it with `declare(input=…)`."""
         self.fields: tuple[str, ...] = ()
         """The fields of the first parameter, if it is a payload class."""
         if isinstance(first, list) and first[0] == "record" and isinstance(first[1], dict):
@@ -102,16 +92,10 @@ class Parameters(WireType[Arguments]):
         shape = Shape("parameters", self._encode_arguments, self._decode_arguments, self._schema)
         super().__init__(None, "the arguments", shape, recursive=compiler.recursive, runs_code=compiler.runs_code)
 
-    @classmethod
-    def of_type(cls, tp: Any, name: str = UNNAMED, *, where: str, names: Mapping[str, Any]) -> Parameters:
-        """Return the parameters of a job that takes one value of this type, or nothing if `tp` is None."""
-        one = [] if tp is None or tp is type(None) else [Parameter(name, Parameter.POSITIONAL_ONLY, annotation=tp)]
-        return cls(one, where=where, names=names, any_name=bool(one))
-
     # --- from a call to arguments by name, and back -------------------------------------------------------
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], late: LateArgument | None = None) -> Arguments:
-        """Map arguments to parameter names. `late` replaces a missing `LateArgument`. Raises `EnqueueValueError`."""
+        """Map arguments to parameter names. `late` replaces a missing `LateArgument`. Raises `ArgumentError`."""
         # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
         if self._plain is not None and len(args) == len(self._plain) and not kwargs:
             return dict(zip(self._plain, args))  # noqa: B905 - the lengths are equal
@@ -123,25 +107,23 @@ class Parameters(WireType[Arguments]):
         arguments.update(zip(positional, args, strict=False))
         if len(args) > len(positional):
             if self._var_args is None:
-                raise EnqueueValueError(
+                raise ArgumentError(
                     f"it takes {counted(len(positional), 'positional argument')}, but got {len(args)}{self._listed()}"
                 )
             arguments[self._var_args] = list(args[len(positional) :])
         for name, value in kwargs.items():
             if name not in self.keywords:
                 if self._var_kwargs is None or name == self.context:
-                    raise EnqueueValueError(self._why_no_keyword(name))
+                    raise ArgumentError(self._why_no_keyword(name))
                 arguments.setdefault(self._var_kwargs, {})[name] = value
             elif name in arguments:
-                raise EnqueueValueError(
-                    f"parameter {name!r} was passed both by position and by name. Pass it only once."
-                )
+                raise ArgumentError(f"parameter {name!r} was passed both by position and by name. Pass it only once.")
             else:
                 arguments[name] = value
         if late is not None and self.late in self._required:
             arguments.setdefault(self.late, late)
         if not self._required <= arguments.keys():
-            raise EnqueueValueError(f"parameter {self._missing(arguments)!r} is missing.{self._hint}")
+            raise ArgumentError(f"parameter {self._missing(arguments)!r} is missing.{self._hint}")
         return arguments
 
     def call(self, function: Callable[..., Any], arguments: Arguments, context: object) -> Any:
@@ -208,8 +190,6 @@ class Parameters(WireType[Arguments]):
 
     def can_read(self, stored: Any, marks: Mapping[str, str]) -> bool:
         """Return whether a call with the stored schema fits these parameters. `marks` says what it has passed."""
-        if self._any_name and len(stored[1]) > 1:
-            return False
         passed = {
             name: field[1] if name in marks and field[0] == ABSENT else field
             for name, field in stored[1].items()
@@ -220,7 +200,7 @@ class Parameters(WireType[Arguments]):
             field = passed.pop(name)
             if not fits(field if marks[name] == VAR_KWARGS else ["dict", field], wanted[1][self._var_kwargs][1]):
                 return False
-        return fits([stored[0], self._renamed(passed)], wanted)
+        return fits([stored[0], passed], wanted)
 
     def reader_for(self, marks: Mapping[str, str]) -> Parameters:
         """Return a codec for a call that `can_read` accepts. It gives `**kwargs` the values that have no parameter."""
@@ -247,18 +227,12 @@ class Parameters(WireType[Arguments]):
         """Return the passed parameters that don't exist here, and that `**kwargs` could take."""
         if self._var_kwargs in (None, WRAPPER_KWARGS):
             return []
-        taken = {*self._shapes, self.context, UNNAMED}
+        taken = {*self._shapes, self.context}
         return [name for name, mark in marks.items() if mark in (PASSED, VAR_KWARGS) and name not in taken]
 
     def similarity(self, stored: Any) -> int:
         """Return how many parameters and fields of the stored schema have the same type here."""
-        return unchanged_fields([stored[0], self._renamed(stored[1])], self._schema(()))
-
-    def _renamed(self, stored: Arguments) -> Arguments:
-        is_unnamed = UNNAMED in stored and UNNAMED not in self._shapes
-        if self.first and len(stored) == 1 and (self._any_name or is_unnamed):
-            return {self.first: next(iter(stored.values()))}
-        return stored
+        return unchanged_fields(stored, self._schema(()))
 
     def _schema(self, outer: Outer) -> Schema:
         fields = {name: shape.schema(outer) for name, shape in self._shapes.items()}
@@ -283,7 +257,6 @@ class Parameters(WireType[Arguments]):
             raise wrong_json("an object", raw)
         shapes = self._shapes
         if raw.keys() != self._required:
-            raw = self._renamed(raw)
             if not self._required <= raw.keys():
                 raise TypeMismatch("is missing").under(self._missing(raw))
             if unknown := len(raw.keys() - shapes.keys()):  # names may be sensitive, so only their number is shown

@@ -5,23 +5,17 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
-from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EnqueueValueError
-from rowlock.model.job_options import Earlier
+from rowlock.errors import ArgumentError, CorruptPayload, DeclarationError, EncodeError
 from rowlock.model.payload.codec import is_json_object
 from rowlock.model.payload.fingerprint import marks_of, without_marks
-from rowlock.model.payload.parameters import UNNAMED, Arguments, Parameters
+from rowlock.model.payload.parameters import Arguments, Parameters
 from rowlock.model.signature import names_around, read_parameters
 
 
 class SchemaMismatch(CorruptPayload):
     """A job enqueued with another signature has an argument that doesn't match the parameter's current type."""
-
-
-class _Upgrade(NamedTuple):
-    parameters: Parameters
-    function: Callable[..., Any]
 
 
 class Versions:
@@ -30,43 +24,37 @@ class Versions:
     Raises `DeclarationError` for an invalid entry of `accepts`.
     """
 
-    def __init__(self, present: Parameters, accepts: Iterable[Earlier], *, job: str, names: Mapping[str, Any]) -> None:
+    def __init__(
+        self, present: Parameters, accepts: Iterable[Callable[..., Any]], *, job: str, names: Mapping[str, Any]
+    ) -> None:
         self.present = present
         self._job = job
-        self._upgrades: dict[str, _Upgrade] = {}
+        self._upgrades: dict[str, Callable[..., Any]] = {}
         self.declared = {present.fingerprint: present}
         """The declared signatures by fingerprint, the present one first."""
         for each in accepts:
             self._accept(each, names)
         self._readers: dict[str, Parameters | None] = dict(self.declared)
 
-    def _accept(self, earlier: Any, names: Mapping[str, Any]) -> None:
+    def _accept(self, function: Callable[..., Any], names: Mapping[str, Any]) -> None:
         where = f"{self._job}: `accepts`"
-        is_pair = issubclass(earlier.__class__, tuple)
-        function = earlier[1] if is_pair else earlier
         if inspect.iscoroutinefunction(function):
             raise DeclarationError(f"{where} has an async function as an upgrade. Make it sync.")
-        if is_pair:
-            old = Parameters.of_type(earlier[0], self.present.first or UNNAMED, where=where, names=names)
-            upgrade = _Upgrade(old, function if old.names else lambda: function(None))
-        else:
-            names = names_around(function, names)
-            old = Parameters(read_parameters(function, job=where, names=names), where=where, names=names)
-            upgrade = _Upgrade(old, function)
+        names = names_around(function, names)
+        old = Parameters(read_parameters(function, job=where, names=names), where=where, names=names)
         if old.context is not None:
             raise DeclarationError(f"{where}: an upgrade can't take the Context. Remove parameter {old.context!r}.")
         if old.fingerprint in self.declared:
             raise DeclarationError(
-                f"{where} has {_name(function)!r}, but another signature of the job already accepts the same "
+                f"{where} has {function.__name__!r}, but another signature of the job already accepts the same "
                 "arguments. Remove it."
             )
         self.declared[old.fingerprint] = old
-        self._upgrades[old.fingerprint] = upgrade
+        self._upgrades[old.fingerprint] = function
 
     def is_declared(self, fingerprint: str) -> bool:
-        """Return whether a declared signature has this fingerprint, also as `declare(input=…)` computes it."""
-        signature = without_marks(fingerprint)
-        return any(signature in (each.fingerprint, each.unnamed_fingerprint) for each in self.declared.values())
+        """Return whether a declared signature has this fingerprint."""
+        return without_marks(fingerprint) in self.declared
 
     def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
         """Return whether calls with this fingerprint can be decoded. `schemas` maps fingerprints to schemas."""
@@ -104,15 +92,11 @@ class Versions:
         upgrade = self._upgrades.get(reader.fingerprint)
         if upgrade is None:
             return arguments
-        upgraded = upgrade.parameters.call(upgrade.function, arguments, None)
+        upgraded = self.declared[reader.fingerprint].call(upgrade, arguments, None)
         try:
             return self.present.decode(encode_upgraded(upgraded))
-        except (EncodeError, EnqueueValueError) as error:
+        except (EncodeError, ArgumentError) as error:
             raise TypeError(
-                f"{self._job}: the upgrade {_name(upgrade.function)!r} must return this job's prepare(…), or its "
+                f"{self._job}: the upgrade {upgrade.__name__!r} must return this job's prepare(…), or its "
                 f"first argument: {error}"
             ) from None
-
-
-def _name(function: object) -> str:
-    return getattr(function, "__name__", "function")

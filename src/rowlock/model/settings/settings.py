@@ -102,8 +102,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     retry_max_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 300_000
     unknown_ms: Annotated[int, Meta(ge=0, le=604_800_000)] = 3_600_000
     """Jobs are blocked if no running program has known their name and signature for this long."""
-    enqueue_wait_ms: Annotated[int, Meta(ge=1, le=60_000)] = 2_000
-    """How long an enqueue waits for another uncommitted one with the same key."""
+    lock_wait_ms: Annotated[int, Meta(ge=1, le=60_000)] = 2_000
+    """How long an enqueue, a cancel or a replay waits for another transaction's database lock."""
     payload_max: Annotated[int, Meta(ge=1, le=24 * 1024 * 1024)] = 1024 * 1024
     """The largest payload in bytes."""
     sweep_ms: Annotated[int, Meta(ge=100, le=600_000)] = 60_000

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, NamedTuple
 from sqlalchemy import BigInteger, ColumnElement, column, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken, NotFound
+from rowlock.errors import DatabaseBusy, InvalidState, KeyTaken, NotFound
 from rowlock.model.batched import batched
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.settlement import State
@@ -130,7 +130,7 @@ class _Written(NamedTuple):
 def one(
     change: Change, id: int, *, dry_run: bool = False, by: str | None = None, **detail: object
 ) -> Operation[BulkResult]:
-    """Change one job, and audit it with `detail`. Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`."""
+    """Change one job, and audit it with `detail`. Raises `NotFound`, `InvalidState`, `KeyTaken` or `DatabaseBusy`."""
     yield from change.begin()
     if not 0 <= id <= MAX_ID:  # outside the bigint range
         raise no_record(change.db, id)
@@ -150,7 +150,7 @@ def one(
     batch = written.batch
     if id in batch.conflicts:
         if batch.conflicts[id] == UNSEEN:
-            raise EnqueueBusy(
+            raise DatabaseBusy(
                 f"Job {id} can't be changed while another transaction is enqueueing the same key. Try again."
             )
         raise KeyTaken(id, batch.conflicts[id])

@@ -76,7 +76,7 @@ class Count:
 
 @dataclass(frozen=True, slots=True)
 class FailureGroup:
-    """A `Failure` that has only the id of its newest job."""
+    """A `FailureSummary` that has only the id of its newest job."""
 
     job: str
     state: State

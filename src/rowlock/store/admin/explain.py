@@ -67,7 +67,7 @@ class Reason(StrEnum):
     """The job is pending, with a cancel request that a worker will soon apply."""
     EXPIRED = "expired"
     """The job has reached its expiry time. It is cancelled, or a worker will soon cancel it."""
-    HELD = "held"
+    RUNNING = "running"
     LEASE_EXPIRED = "lease_expired"
     """The job's worker stopped renewing the lease. Another worker will soon requeue the job or mark it as dead."""
     SUCCEEDED = "succeeded"
@@ -297,7 +297,7 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     attempt = f"attempt {record.attempt} of {record.max_attempts}"
     if record.lease_expires_at > now:
         hint = f", and holds it until {in_utc(record.lease_expires_at)} unless it renews the lease"
-        return _Answer(Reason.HELD, [f"{record.claimed_by} is running it, {attempt}"], facts, hint)
+        return _Answer(Reason.RUNNING, [f"{record.claimed_by} is running it, {attempt}"], facts, hint)
     following = State.PENDING if record.attempt < record.max_attempts else State.DEAD
     if asked is not None:
         following = State.CANCELLED

@@ -16,7 +16,7 @@ FAILURE_STATES = (State.DEAD, State.BLOCKED, State.PENDING)
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class FailureSummary:
     """Jobs of one name and state that failed with the same error. Times are aware and in UTC."""
 
     job: str
@@ -35,12 +35,12 @@ class Failure:
     """How many of the jobs are sagas or their children whose work is undone, so that nothing is left to fix."""
 
 
-def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> list[Failure]:
+def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> list[FailureSummary]:
     """Return the failure groups, latest first. Nothing is sampled, so a frequent error can't hide a rare one."""
     found = survey(conn, db, failed=FAILURE_STATES if retrying else (State.DEAD, State.BLOCKED)).failures
     records = {record.id: record for record in listed(conn, db, [each.latest_id for each in found])}
     groups = [
-        Failure(it.job, it.state, it.category, it.error, it.count, it.first, it.last, latest, it.compensated)
+        FailureSummary(it.job, it.state, it.category, it.error, it.count, it.first, it.last, latest, it.compensated)
         for it in found
         if (latest := records.get(it.latest_id))
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy import BigInteger, ColumnElement, Row, and_, column, literal_column, select, text
@@ -13,6 +13,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import NotFound
 from rowlock.model.batched import batched
 from rowlock.model.context import headers_of
+from rowlock.model.durations import from_ms
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
@@ -63,7 +64,7 @@ class JobRecord:
     """When the job is or was due. None while it waits for its children or its compensations."""
     attempt: int
     max_attempts: int
-    timeout_ms: int
+    timeout: timedelta
     headers: str | None
     lease_expires_at: datetime | None
     claimed_by: str | None
@@ -340,6 +341,7 @@ def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
 def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values = {name: as_str(value) for name, value in row._asdict().items()}
     values["state"] = State(values["state"])
+    values["timeout"] = from_ms(values.pop("timeout_ms"))
     if values["state"] is State.PENDING and row.compensation == Compensation.RUNNING:
         wait = wait if wait and wait.startswith("compensation") else "its compensations"
     return JobRecord(**values, error_location=location, waits_for=wait)

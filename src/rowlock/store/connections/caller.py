@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError, UnboundExecutionErro
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
-from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse, WrongDatabase
+from rowlock.errors import ArgumentError, ConnectionTypeError, TransactionMisuse, WrongDatabase
 from rowlock.model.intact import intact
 from rowlock.model.job import AsyncDriverConnection, DriverConnection
 from rowlock.store.connections import late_enqueues
@@ -95,11 +95,11 @@ class Binding:
     def choose(self, db: Database, connection: object, *, detached: bool, who: str) -> Any:
         """Return the connection for a write: the given one, else the bound one, else the handler's, else `AMBIENT`.
 
-        Return None if the write is `detached`. Raises EnqueueValueError and WrongDatabase, which begin with `who`.
+        Return None if the write is `detached`. Raises ArgumentError and WrongDatabase, which begin with `who`.
         """
         if connection is not None:
             if detached:
-                raise EnqueueValueError(
+                raise ArgumentError(
                     f"{who}: connection= and detached=True can't be combined. Pass the connection to join its "
                     "transaction, or detached=True to commit separately."
                 )
@@ -107,7 +107,7 @@ class Binding:
         handler = self._of_handler()
         if detached:
             if handler is not None and handler.db.declared_name == db.declared_name and handler.blocks_other_writers:
-                raise EnqueueValueError(
+                raise ArgumentError(
                     f"{who}: detached=True can't work in a transactional handler on SQLite, because it would wait for "
                     "the handler's own transaction. Remove detached=True, and the write commits with the handler's."
                 )

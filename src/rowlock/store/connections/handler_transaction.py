@@ -42,7 +42,7 @@ _LIMIT = "rowlock_silence_limit"
 
 
 class HandlerTransaction:
-    """The transaction behind `ctx.connection` and `ctx.session()`.
+    """The transaction behind `ctx.connection` and `ctx.session`.
 
     Call `begin` first, and then `finish`, `settle` or `run`, and `commit`, or `abandon`.
     """
@@ -144,9 +144,9 @@ class HandlerTransaction:
                 "while the handler runs."
             )
         if is_async is not (self.aconnection is not None):
-            usage = "a sync handler uses ctx.connection and ctx.session()"
+            usage = "a sync handler uses ctx.connection and ctx.session"
             if self.aconnection is not None:
-                usage = "an async handler uses ctx.aconnection and ctx.asession()"
+                usage = "an async handler uses ctx.aconnection and ctx.asession"
             raise TransactionMisuse(f"{what} doesn't work in this kind of handler, because {usage}.")
 
     # --- for the worker -----------------------------------------------------------------------------------
@@ -345,7 +345,7 @@ class HandlerTransaction:
 
     @property
     def orm_session(self) -> Session | None:
-        """The session behind `ctx.session()` or `ctx.asession()`, if the handler has asked for it."""
+        """The session behind `ctx.session` or `ctx.asession`, if the handler has asked for it."""
         return self._session if self._asession is None else self._asession.sync_session
 
     # --- what a handler must not do -------------------------------------------------------------------------

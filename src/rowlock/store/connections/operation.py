@@ -19,7 +19,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from rowlock.errors import DatabaseUnavailable, EncodeError, EnqueueBusy, TransactionConflict
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable, EncodeError, TransactionConflict
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.installation import is_same_installation, require
@@ -64,7 +64,7 @@ GET_CALLER = Step(lambda conn: conn)
 def run(db: Database, operation: Operation[T], caller: Connection | None = None, *, what: str = CHANGE) -> T:
     """Run an operation to its end, in the caller's transaction if there is one.
 
-    Raises what its steps raise, and EnqueueBusy, TransactionConflict, WrongDatabase or NotMigrated. `what` names the
+    Raises what its steps raise, and DatabaseBusy, TransactionConflict, WrongDatabase or NotMigrated. `what` names the
     operation in their messages. An `ENQUEUE` must include `check_database` itself, which can save a statement.
     """
 
@@ -197,8 +197,8 @@ def _explained(db: Database, what: str, *, joined: bool, failed_on: Callable[[],
         dialect = db.dialect
         if dialect.errors.is_lock_timeout(error):
             is_callers = joined and failed_on() is not On.OWN
-            bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.enqueue_wait_ms)"
-            raise EnqueueBusy(
+            bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.lock_wait_ms)"
+            raise DatabaseBusy(
                 f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written "
                 "in this step. Try again."
             ) from error

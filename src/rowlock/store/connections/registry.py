@@ -194,7 +194,7 @@ def _database(name: str, target: Target | None, settings: Settings, features: Se
         name,
         target,
         pool=entry.pool,
-        wait_ms=settings.job.enqueue_wait_ms,
+        wait_ms=settings.job.lock_wait_ms,
         pooler=pooler,
         notify=entry.notify,
         features=features,

@@ -73,7 +73,7 @@ class EnqueueHooks(ABC):
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - optional hook
         """Wait with a timeout for other transactions that are enqueueing these keys.
 
-        Raises `EnqueueBusy`. The transaction stays usable.
+        Raises `DatabaseBusy`. The transaction stays usable.
         """
 
     def needs_savepoint(self, conn: Connection, db: DialectContext) -> bool:
@@ -112,7 +112,7 @@ class EnqueueHooks(ABC):
     def lock_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         """Lock these keys, so that only one caller at a time checks and inserts them.
 
-        A connection of Rowlock's own holds the lock. Raises `EnqueueBusy`.
+        A connection of Rowlock's own holds the lock. Raises `DatabaseBusy`.
         """
         yield
 

@@ -27,7 +27,7 @@ Results = dict[Job[Any, Any], list[Enqueued]]
 def enqueue(db: Database, requests: Requests, caller: Connection | None = None) -> Operation[Results]:
     """Insert jobs atomically. With `caller`, use its transaction and don't commit it.
 
-    Without a caller, the jobs are committed on return. Raises `EnqueueValueError`, `EnqueueBusy`, the errors of
+    Without a caller, the jobs are committed on return. Raises `ArgumentError`, `DatabaseBusy`, the errors of
     `operation.run`, and any error with which a feature rejects the enqueue.
     """
     _check_expiry(db, requests)

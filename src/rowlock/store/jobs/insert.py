@@ -15,7 +15,7 @@ from typing import Any, cast
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy
+from rowlock.errors import DatabaseBusy
 from rowlock.model.batched import batched
 from rowlock.model.durations import MAX_DELAY, whole_ms
 from rowlock.model.enqueue_options import EARLIEST, NO_ID, Enqueued, EnqueueRequest
@@ -317,9 +317,9 @@ class Insertion:
 
     def _raise_after_deadline(self) -> None:
         if self._keyed and time.monotonic() >= self._deadline:
-            raise EnqueueBusy(
+            raise DatabaseBusy(
                 f"Job {self._job.name!r} wasn't enqueued, because other enqueues of the same key kept conflicting for "
-                f"{self._db.wait_ms} ms (job.enqueue_wait_ms). Try again."
+                f"{self._db.wait_ms} ms (job.lock_wait_ms). Try again."
             )
 
     def results(self) -> list[Enqueued]:

@@ -18,7 +18,6 @@ from rowlock.features.steps.codecs import signal_type
 from rowlock.features.steps.inspection import JobSteps, of_job
 from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
-from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.model.steps import CONTINUED_HEADER, declared_signals, run_number
 from rowlock.model.validation import with_stop
@@ -156,7 +155,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         wait=_open_wait(found, saved, now),
         run_number=run_number(headers_of(found.headers)),
         stored=stored,
-        limit=from_ms(record.timeout_ms),
+        limit=record.timeout,
         headers=headers(record),
         task_id=task_id(found),
         batches=page.db.run(batch_store.of_record, id),

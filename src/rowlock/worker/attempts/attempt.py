@@ -331,7 +331,7 @@ class Attempt(ContextBackend[HandlerTransaction]):
                 part.lose()
         elif self.stop.reason is not StopReason.SHUTDOWN:
             self.transition(Trigger.TIME_OUT)
-            self.interrupt(StopReason.DEADLINE)
+            self.interrupt(StopReason.TIMEOUT)
             self._timer = self.owner.resources.loop.call_later(self.spec.overrun_s, self._on_overrun)
 
     def _on_overrun(self) -> None:

@@ -39,12 +39,12 @@ _WRITE = re.compile(
 )
 WROTE = (
     "Job %r wrote through another session while its transaction was open. That write isn't part of the transaction, so "
-    "it can repeat or be lost. Use ctx.session() or ctx.asession(). To write separately on purpose, use a Core "
+    "it can repeat or be lost. Use ctx.session or ctx.asession. To write separately on purpose, use a Core "
     "connection, except on SQLite, which has only one writer."
 )
 UNSAVED = (
     "Job %r left changes unsaved in another session. They are lost, unless that session is still open and commits "
-    "later. Use ctx.session() or ctx.asession(). To discard them on purpose, roll that session back."
+    "later. Use ctx.session or ctx.asession. To discard them on purpose, roll that session back."
 )
 _WATCH = "rowlock_watch"
 """The entry in a session's `info` for its `Watch`."""
@@ -104,7 +104,7 @@ class Watch:
             classes = ", ".join(sorted({type(each).__name__ for each in lost}))
             raise TransactionMisuse(
                 f"The handler left unsaved changes ({classes}) in a session that Rowlock doesn't commit, so they would "
-                "be lost. Make them through ctx.session() or ctx.asession(). To discard them, roll that session back."
+                "be lost. Make them through ctx.session or ctx.asession. To discard them, roll that session back."
             )
         self.transaction.finish()
         self.is_open = False  # Django's `on_commit` callbacks run before `close`

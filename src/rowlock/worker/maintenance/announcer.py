@@ -124,14 +124,11 @@ class Announcer(Service):
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry
         blocked = await self.query(db.aread(runnable_blocked, registry.names))
-        # Producers that use `declare(input=…)` enqueue this version, so register it right away.
-        unnamed = {JobVersion(name, job._parameters.unnamed_fingerprint) for name, job in registry.names.items()}
-        await self._load_schemas({*registry.versions, *unnamed, *(version for version, _ in blocked)})
+        await self._load_schemas({*registry.versions, *(version for version, _ in blocked)})
         own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}
         if not own.keys() <= db.payload_schemas.keys():  # schedules enqueue without storing the schema
             await self.query(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)
-        await self._learn(unnamed)
         self._log_runnable(sum(count for version, count in blocked if registry.can_run(version)))
 
     async def _load_schemas(self, versions: Iterable[JobVersion]) -> None:

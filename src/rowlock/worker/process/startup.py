@@ -50,7 +50,7 @@ async def prepare(
 
     With `wait`, wait for a database that is down; otherwise raise `DatabaseUnavailable` within 5 s. The leases of the
     `dead` workers are expired immediately. An `idle` worker won't be started, so it needs neither the lifespan nor the
-    queue tables. Raises `StartRefused`, `NotMigrated`, `SchemaTooNew`, and whatever the lifespan raises.
+    queue tables. Raises `StartRefused`, `NotMigrated`, `TablesTooNew`, and whatever the lifespan raises.
     """
     if app.settings.file is not None:
         log.info("read the settings from %s", app.settings.file)
@@ -195,7 +195,7 @@ def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:
             'A process for executor="process" imported this program, and the import started another worker. Start the '
             'worker under `if __name__ == "__main__":`.'
         )
-    app.validate(queues=queues)
+    app._check_start(queues=queues)
     worker = Worker(app, queues=queues)
     if not has_fork() and app._imports:  # the test kit has no `_imports`, and runs process jobs on threads
         _refuse_handler_processes(worker)

@@ -246,7 +246,7 @@ class Tasks(TestCase):  # contract: G1
         assert drain() == 2
         record = app.jobs.get(int(first.id))
         assert (record.key, record.lock_name, record.progress.done) == ("doc:7", "doc:7", 1)
-        assert (record.max_attempts, record.timeout_ms) == (3, 3_600_000)
+        assert (record.max_attempts, record.timeout.total_seconds()) == (3, 3_600)
 
     def test_options_by_name(self):
         tasks.third_party.enqueue()
@@ -452,7 +452,7 @@ class WithoutDatabase(SimpleTestCase):  # contract: G4, G5
             with pytest.raises((AssertionError, RuntimeError), match="not allowed"):
                 call()
         with pytest.raises(StartRefused, match="drain"):
-            app.validate()
+            app._check_start()
 
     def test_strict_check_skips_tasks(self):
         app.load_tasks()

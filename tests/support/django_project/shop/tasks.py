@@ -181,7 +181,7 @@ def with_legacy(user: Note, legacy):
 
 @task(accepts=[with_legacy], takes_context=True)
 def remind(context, user):
-    return Retry(after=60) if context.attempt == 1 else user
+    return Retry(delay=60) if context.attempt == 1 else user
 
 
 approval = rowlock.Signal[bool]("approval")

@@ -11,7 +11,7 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy import Column
 
-from rowlock.errors import ConnectionTypeError, EncodeError, EnqueueValueError
+from rowlock.errors import ArgumentError, ConnectionTypeError, EncodeError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.model.columns import column_of, underlying_type
 
@@ -43,7 +43,7 @@ def insertion(
             error.args = (f"{what}: {error}",)
             raise
     elif value is not None:
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"{what}: the handler takes no payload. Pass the row's columns by name, for example account=7."
         )
     for name, given in columns.items():

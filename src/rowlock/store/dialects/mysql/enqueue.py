@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy, EnqueueValueError
+from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.model.batched import batched
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.enqueue import EnqueueHooks
@@ -110,7 +110,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     def _refuse_long(self, conn: Connection, db: DialectContext, row: NewJob) -> None:
         size, longest = sql.size_of(*self._insert(conn, db, [row]), 1), server.longest_statement(conn)
         if size > longest:
-            raise EnqueueValueError(
+            raise ArgumentError(
                 f"Job {row.job!r} needs a statement of {size:,} bytes, but this server accepts at most {longest:,}, "
                 "so nothing was written. Raise the server's max_allowed_packet."
             )
@@ -170,9 +170,9 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             if found is not None:
                 return found
             if time.monotonic() >= deadline:
-                raise EnqueueBusy(
+                raise DatabaseBusy(
                     f"Job {jobs[0]!r} wasn't enqueued, because another transaction has enqueued the same key and did "
-                    f"not end within {db.wait_ms} ms (job.enqueue_wait_ms). Try again, or end that transaction sooner."
+                    f"not end within {db.wait_ms} ms (job.lock_wait_ms). Try again, or end that transaction sooner."
                 )
             # Sleep on the server, so that the event loop isn't blocked.
             conn.exec_driver_sql(f"DO SLEEP({0.01 + random.random() * 0.03:.3f})")  # noqa: S311 - jitter
@@ -218,9 +218,9 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         got = conn.exec_driver_sql("SELECT " + " AND ".join(f"GET_LOCK({name}, {wait})" for name in names)).scalar()
         if not got:
             conn.exec_driver_sql(release)
-            raise EnqueueBusy(
+            raise DatabaseBusy(
                 f"Job {job!r} wasn't enqueued, because other enqueues with keys did not end within {db.wait_ms} ms "
-                "(job.enqueue_wait_ms). Try again."
+                "(job.lock_wait_ms). Try again."
             )
         try:
             yield

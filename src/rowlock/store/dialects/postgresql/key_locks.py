@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import EnqueueBusy
+from rowlock.errors import DatabaseBusy
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.postgresql.queries import ON_KEY_CONFLICT
 from rowlock.store.types import cached_text, error_number
@@ -86,16 +86,16 @@ class KeyLocks:
         self._autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))
 
     def reserve(self, wait_ms: int) -> None:
-        """Reserve all keys, and poll for at most `wait_ms`. Raises `EnqueueBusy`.
+        """Reserve all keys, and poll for at most `wait_ms`. Raises `DatabaseBusy`.
 
         In autocommit mode the locks last for one statement, which is enough to detect another holder.
         """
         deadline = time.monotonic() + wait_ms / 1000
         while not self._reserve_all():
             if time.monotonic() >= deadline:
-                raise EnqueueBusy(
+                raise DatabaseBusy(
                     f"Job {self._job!r} wasn't enqueued, because another transaction has enqueued the same key and "
-                    f"did not end within {wait_ms} ms (job.enqueue_wait_ms). Try again, or end that transaction "
+                    f"did not end within {wait_ms} ms (job.lock_wait_ms). Try again, or end that transaction "
                     "sooner."
                 )
             # Sleep on the server, so that the event loop isn't blocked.
