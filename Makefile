@@ -4,6 +4,7 @@ make demo      two workers, one of which is killed; INPUT=path names a folder of
 make test      the main tests, in under three minutes; SUITE=all runs everything, SUITE=list shows the others
 make check     formatting, lint, types and layers
 make fmt       formats the code
+make api       rewrites tests/unit/public_api.txt, after you change a signature, a setting, a command or a metric
 make docs      the documentation as a site, in site/
 make chaos     a workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
 make mutants   removes each ownership check in a copy, and shows which test fails; ARGS=--chaos plants bugs instead
@@ -48,7 +49,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist $(DIST)
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help demo test check fmt docs chaos mutants bench pictures dist lock venv venv-compiled clean
+.PHONY: help demo test check fmt api docs chaos mutants bench pictures dist lock venv venv-compiled clean
 .DEFAULT_GOAL := help
 
 help:
@@ -163,6 +164,9 @@ check-layers: $(STAMP)
 fmt: $(STAMP)
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
+
+api: $(STAMP)
+	PYTHONPATH=tests $(BIN)/python -m support.api
 
 # --- what users get ---
 

@@ -40,10 +40,7 @@ plugins:
         python:
           paths: [src]
           options:
-            filters:
-              - "!^_"
-              # Hints for the words of other libraries, and methods that only Rowlock calls.
-              - "!^(task|actor|send_task|send|apply_async|defer|defer_async|render|delay_ms|with_errors|with_job_defaults|with_strict|given_lease|with_workers|read|plus|value_of)$"
+            filters: ["!^_"]
             heading_level: 3
             inherited_members: true
             members_order: source

@@ -220,7 +220,7 @@ def with_new_key(call: Call) -> Call:
         duplicate, but a succeeded one may not be, despite `dedupe_for`. If your transaction can't see that job,
         the enqueue may raise `TransactionConflict` or `DatabaseBusy`.
     """
-    return replace(call, request=replace(call.request, has_new_key=True))
+    return replace(call, _request=replace(call._request, has_new_key=True))
 
 
 def unfinished_jobs(app: App, task_id: str, *, database: str | None = None) -> list[JobRecord]:

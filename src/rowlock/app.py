@@ -196,9 +196,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """The APP that the command line loaded, for example "shop:create_app()"."""
         if type(strict) is not bool:
             raise DeclarationError(f"App: `strict` must be True or False, not {shown(strict)}.")
-        loaded = Settings.load(default_file() if settings is None else settings).with_errors(errors)
+        loaded = Settings.load(default_file() if settings is None else settings)._with_errors(errors)
         if strict:
-            loaded = loaded.with_strict()
+            loaded = loaded._with_strict()
         default = str(url_or_engine) if isinstance(url_or_engine, UrlObject) else url_or_engine
         others = {name: str(each) if isinstance(each, UrlObject) else each for name, each in (databases or {}).items()}
         self._parts = Parts(loaded, self._configure(default, others, loaded))
@@ -214,7 +214,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._subscriptions = DeclaredSubscriptions()
         self._own_group = JobGroup(typed=typed)
         self._hooks = Hooks(
-            schemas={tenant_name(db, name): name for db in loaded.database for name in loaded.tenants(db)}
+            schemas={tenant_name(db, name): name for db in loaded.database for name in loaded._tenants(db)}
         )
         if self._hooks.schemas:
             self._hooks.middleware.append(_in_schema_of_job)
@@ -243,12 +243,12 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @property
     def databases(self) -> Mapping[str, Database]:
-        """The configured databases by name. Raises SettingsError if a secret in a URL is missing."""
+        """The databases by name. Only their `engine()` is public. Raises SettingsError if a URL's secret is missing."""
         return self._parts.databases.all()
 
     @property
     def schemas(self) -> tuple[str, ...]:
-        """The schemas that the settings list in `database.<name>.schemas`."""
+        """The schemas that the settings list in `database.<name>.schemas`. Provisional."""
         return tuple(dict.fromkeys(db.tenant for db in self.databases.values() if db.tenant is not None))
 
     @property
@@ -447,7 +447,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def in_schema(self, schema: str | None) -> Generator[None]:
         """Let the enqueues, results and operations in the `with` block use this schema. Blocks can be nested.
 
-        It changes nothing in your sessions. A handler runs in such a block for its job's schema.
+        It changes nothing in your sessions. A handler runs in such a block for its job's schema. Provisional.
 
         Args:
             schema: One of `database.<name>.schemas`, or None for the main schema.
@@ -544,7 +544,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             found, own = self._binding.choose(db, connection, detached=detached, who="app.batch"), open_here()
             return own.for_savepoint() if own is not None and found is (own.aconnection or own.sync) else found
 
-        call = Call(job, self._events.enqueuing(call), call.options)
+        call = Call(job, self._events.enqueuing(call), call._options)
         return NewBatch(
             db, self._binding, call, joined, lambda then: self._enqueued(db, job, [then.request], [then.enqueued])
         )
@@ -552,7 +552,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _enqueue_write(self, calls: Sequence[Call], detached: bool) -> Write[list[Enqueued]]:
         db = self._database_of(calls[0])
         for call in calls:
-            if call.options is not calls[0].options and (other := self._database_of(call)) is not db:
+            if call._options is not calls[0]._options and (other := self._database_of(call)) is not db:
                 raise WrongDatabase(
                     f"enqueue_many: the calls go to {db.name!r} and to {other.name!r}. Enqueue each schema's calls "
                     "separately, on the same connection if they must commit together."
@@ -614,9 +614,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Apply `rowlock run --concurrency`. It replaces the settings' numbers, unless the application is strict."""
         settings = self.settings
         if not settings.job.strict:
-            self._parts = replace(self._parts, settings=settings.with_workers(slots, queues={}))
-        elif not settings.given("job.workers"):
-            self._parts = replace(self._parts, settings=settings.with_workers(slots, settings.job.queues))
+            self._parts = replace(self._parts, settings=settings._with_workers(slots, queues={}))
+        elif not settings._given("job.workers"):
+            self._parts = replace(self._parts, settings=settings._with_workers(slots, settings.job.queues))
         elif slots != settings.job.workers:
             log.warning(
                 "--concurrency %d is ignored, because the settings take precedence in strict mode. job.workers is %d "
@@ -629,13 +629,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _set_job_defaults(self, more: Mapping[str, int]) -> None:
         """Add defaults for the section `job`, and apply all. A value of the settings or the command line stays."""
         self._job_defaults.update(more)
-        if (settings := self.settings.with_job_defaults(self._job_defaults)) is not self.settings:
+        if (settings := self.settings._with_job_defaults(self._job_defaults)) is not self.settings:
             self._parts = replace(self._parts, settings=settings)
         self._declared.settings = settings.job
 
     def _serve_schemas(self, schemas: Sequence[str]) -> None:
         """Apply `rowlock run --schema`."""
-        self._parts = replace(self._parts, settings=self.settings.with_served_schemas(schemas))
+        self._parts = replace(self._parts, settings=self.settings._with_served_schemas(schemas))
 
     def _hosted(self) -> AbstractContextManager[None]:
         """Return the context in which another library's worker runs. An integration overrides this."""

@@ -159,7 +159,7 @@ class StepError(SafeError):
 class StepFailed(SafeError):
     """A step has failed for good: its function on the last attempt, a child, or a wait. A handler can catch this."""
 
-    is_decision = False
+    _is_decision = False
     """Whether a saga compensates if this isn't caught."""
 
     def __init__(self, message: str, step: str = "", error_class: str | None = None) -> None:
@@ -176,7 +176,7 @@ class StepFailed(SafeError):
 class SignalTimeout(StepFailed):
     """No signal came within the timeout of `ctx.wait_signal`."""
 
-    is_decision = True
+    _is_decision = True
 
 
 class StartRefused(RowlockError):

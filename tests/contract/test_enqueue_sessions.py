@@ -77,7 +77,7 @@ def test_enqueue_works_in_any_sql_mode(app: App, send: Any, engine: sa.Engine) -
                 [send.using(key=f"{key}{n}", queue=f"q'\\{n}").prepare(Text(text)) for n in range(3)], connection=conn
             )
         assert {payload(app, answer.id) for answer in (one, *many)} == {
-            send.prepare(Text(text)).request.payload.encode()
+            send.prepare(Text(text))._request.payload.encode()
         }
         found = app.jobs.get(one.id)
         assert (found.key, found.headers, found.run_at - found.created_at) == (key, '{"a":"\\\\\'"}', timedelta(0, 5))
@@ -167,7 +167,7 @@ async def test_no_character_is_lost_in_a_session_of_a_legacy_character_set(
     assert [app.jobs.get(id_).key for id_ in ids] == texts
     for answers in (ids, [answer.id for answer in many], [answer.id for answer in amany]):
         assert [payload(app, id_) for id_ in answers] == [
-            send.prepare(Text(text)).request.payload.encode() for text in texts
+            send.prepare(Text(text))._request.payload.encode() for text in texts
         ]
     await app.aclose()
 
@@ -200,7 +200,7 @@ def test_a_batch_may_be_larger_than_a_statement(app: App, send: Any, engine: sa.
         answers = send.enqueue_many(items)
     assert all(answer.created for answer in answers)
     assert [payload(app, answer.id) for answer in answers] == [
-        send.prepare(Text(text)).request.payload.encode() for text in texts
+        send.prepare(Text(text))._request.payload.encode() for text in texts
     ]
 
 

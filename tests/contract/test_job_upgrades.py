@@ -378,7 +378,7 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
     assert impatient.state(stray) == (State.BLOCKED, 0, "schema_mismatch")
     with old.app.databases["default"].engine().connect() as connection:
         row = connection.execute(sa.select(schema.job).where(schema.job.c.id == stray.id)).one()
-    assert (row.payload, row.error_summary) == (old.job.prepare(example(before)).request.payload, None)
+    assert (row.payload, row.error_summary) == (old.job.prepare(example(before))._request.payload, None)
     # The version hook: a program that accepts the earlier input gives it back and runs it.
     knowing = version(after, accepts=[taking(before, lambda _: example(after))])
     assert knowing.app.jobs.replay(stray.id, runnable=True).count == 1

@@ -321,7 +321,7 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     if not strict and dialect not in {"mariadb", "mysql"}:
         pytest.skip("only mariadb: the others have no mode in which texts are cut off")
     made = bench(Texts)
-    frame = len(made.job.prepare(Texts()).request.payload.encode())
+    frame = len(made.job.prepare(Texts())._request.payload.encode())
 
     def of(size: int) -> Texts:
         width = len(letter.encode())

@@ -517,7 +517,7 @@ def test_schedules_that_are_due_together_each_keep_their_own_rules(shop: Shop, m
     shop.put("young", shop.digest.prepare("young"), minutely, catch_up="all")
     shop.case.advance(minutes=2)
 
-    dispatcher = dispatch.Dispatcher(Resolver(shop.app, shop.db), [shop.digest, report], lambda call: call.request)
+    dispatcher = dispatch.Dispatcher(Resolver(shop.app, shop.db), [shop.digest, report], lambda call: call._request)
     position = None
     while position := shop.db.run(dispatcher.dispatch, position).position:
         pass

@@ -332,7 +332,7 @@ BUGS += [
 BUGS += [
     bug(
         "retry: the seconds of Retry(delay=…) are taken as milliseconds",
-        Change("src/rowlock/model/settlement.py", "whole_ms(after) if after", "whole_ms(after) // 1000 if after"),
+        Change("src/rowlock/model/settlement.py", "whole_ms(delay) if delay", "whole_ms(delay) // 1000 if delay"),
     ),
     bug(
         "debounce: debounce_max counts from the last call",
@@ -416,7 +416,7 @@ BUGS += [
         Change(
             f"{FEATURES}/batches/feature.py",
             "{batch.id for batch in given}",
-            "{batch.id for batch in given if batch.member is None}",
+            "{batch.id for batch in given if batch._member is None}",
         ),
     ),
     bug(
@@ -440,7 +440,7 @@ BUGS += [
     ),
     bug(
         "saga: any failed step compensates",
-        Change(f"{FEATURES}/steps/runner.py", "if error.is_decision:", "if True:"),
+        Change(f"{FEATURES}/steps/runner.py", "if error._is_decision:", "if True:"),
     ),
     bug(
         "saga: the point of no return refuses no cancel",

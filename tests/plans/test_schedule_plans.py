@@ -56,7 +56,7 @@ def test_a_pass_reads_one_cursor_and_one_record(table: JobTable, engine: sa.Engi
         analyze(engine)
     table.db.close()
     table.clock.move(minutes=1)
-    dispatcher = Dispatcher(Resolver(jobs, table.db), [tick], lambda call: call.request)
+    dispatcher = Dispatcher(Resolver(jobs, table.db), [tick], lambda call: call._request)
     with table.db.engine().connect() as conn:
         read = measure(conn, lambda: (sql.poll(conn, table.db), dispatcher.dispatch(conn, table.db))[1])
     assert read.answer.overlapped == {tick.name: 1}

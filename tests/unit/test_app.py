@@ -339,8 +339,8 @@ def test_a_group_that_is_not_included_fails_check_but_not_startup(news: News) ->
     gc.collect()  # groups of other tests
     forgotten = JobGroup()
     forgotten.declare("a", **POLICY)
-    found = [str(each) for each in news.app.check() if each.line == forgotten.site.line]
-    assert found == [f"{__file__}:{forgotten.site.line}: not-included {found[0].partition('not-included ')[2]}"]
+    found = [str(each) for each in news.app.check() if each.line == forgotten._site.line]
+    assert found == [f"{__file__}:{forgotten._site.line}: not-included {found[0].partition('not-included ')[2]}"]
     assert "a JobGroup with 1 job is" in found[0]
     news.app._check_start()
 

@@ -23,7 +23,7 @@ MS = timedelta(milliseconds=1)
 def test_the_base_doubles_up_to_the_cap(attempt: int, seconds: int) -> None:
     # contract: R1
     assert Backoff(base=1, cap=300).delay(attempt) == timedelta(seconds=seconds)
-    assert Backoff(base=1, cap=300).delay_ms(attempt) == seconds * 1000
+    assert Backoff(base=1, cap=300)._delay_ms(attempt) == seconds * 1000
 
 
 @pytest.mark.parametrize("policy", [Backoff(1, 300), Backoff(MS, DAY), Backoff(DAY, DAY), Backoff(MS, MS)])
@@ -53,7 +53,7 @@ def test_delay_is_positive_capped_and_within_the_jitter(
     assert policy.base <= full <= later <= policy.cap
     assert full == min(policy.base * 2 ** min(max(attempt - 1, 0), 29), policy.cap)
     assert full * 0.9 <= delay <= full
-    assert timedelta(0) < policy.delay_ms(attempt, jitter) * MS <= policy.cap
+    assert timedelta(0) < policy._delay_ms(attempt, jitter) * MS <= policy.cap
 
 
 @pytest.mark.parametrize(

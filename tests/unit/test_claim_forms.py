@@ -86,8 +86,8 @@ def test_claim_forms_have_a_readable_repr() -> None:
 def test_a_template_is_literals_and_fields(template: str, names: Any, key: str) -> None:
     # contract: C6
     lock = AdvisoryLock(template)
-    assert (lock.template, lock.fields) == (template, names)
-    assert lock.render(range(1, len(names) + 1)) == key
+    assert (lock.template, lock._fields) == (template, names)
+    assert lock._render(range(1, len(names) + 1)) == key
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_another_kind_of_template_is_a_type_error() -> None:
 
 def test_template_length_is_limited() -> None:
     # contract: C6
-    assert AdvisoryLock("é" * 512).fields == ()
+    assert AdvisoryLock("é" * 512)._fields == ()
 
 
 # --- keys ----------------------------------------------------------------------------------------------------
@@ -170,20 +170,20 @@ class Mixed(str, Enum):  # noqa: UP042  # its text is another one than a StrEnum
 )
 def test_a_value_has_one_canonical_string(value: object, text: str) -> None:
     # contract: C6
-    key = AdvisoryLock("k-{a}").render([value])
+    key = AdvisoryLock("k-{a}")._render([value])
     assert key == f"k-{text}"
     assert type(key) is str
 
 
 def test_a_null_column_gives_no_lock_key() -> None:
     # contract: C6
-    assert AdvisoryLock("{a}-{b}").render(["x", None]) is None
-    assert AdvisoryLock("one for all").render([]) == "one for all"
-    assert AdvisoryLock("{a}").render([""]) == ""
+    assert AdvisoryLock("{a}-{b}")._render(["x", None]) is None
+    assert AdvisoryLock("one for all")._render([]) == "one for all"
+    assert AdvisoryLock("{a}")._render([""]) == ""
 
 
 def test_usual_keys_are_plain_text() -> None:
     # contract: C6
-    assert AdvisoryLock("{a}-{b}").render([1, 2]) == "1-2"
-    assert AdvisoryLock("{a}/{b}/{a}").render(["x", "y"]) == "x/y/x"
-    assert AdvisoryLock("accounts-{a}").render(["eu-1 [2,3]"]) == "accounts-eu-1 [2,3]"
+    assert AdvisoryLock("{a}-{b}")._render([1, 2]) == "1-2"
+    assert AdvisoryLock("{a}/{b}/{a}")._render(["x", "y"]) == "x/y/x"
+    assert AdvisoryLock("accounts-{a}")._render(["eu-1 [2,3]"]) == "accounts-eu-1 [2,3]"

@@ -128,7 +128,7 @@ REFUSED = [
 @pytest.mark.parametrize(("text", "index", "values"), ACCEPTED)
 def test_field_syntax(text: str, index: int, values: set[int]) -> None:
     # contract: T1
-    assert Cron(text).fields[index] == values
+    assert Cron(text)._fields[index] == values
 
 
 @pytest.mark.parametrize(("text", "says"), REFUSED)
@@ -150,7 +150,7 @@ def test_the_max_length_is_512_bytes() -> None:
     # contract: T1
     longest = f"*/{'1'.zfill(502)} * * * *"
     assert len(longest) == 512
-    assert Cron(longest).fields[0] == set(range(60))
+    assert Cron(longest)._fields[0] == set(range(60))
     with pytest.raises(ArgumentError, match="512 bytes"):
         Cron(longest.replace("0", "00", 1))
 
@@ -266,7 +266,7 @@ def test_leap_day() -> None:
 
 def brute(cron: Cron, first: datetime, count: int) -> list[datetime]:
     """Every minute looked at on its own, by the letter of T2."""
-    minutes, hours, of_month, months, of_week = cron.fields
+    minutes, hours, of_month, months, of_week = cron._fields
     found = []
     for n in range(count):
         moment = first + n * MINUTE
@@ -311,7 +311,7 @@ def test_next_agrees_with_brute_force(seed: int) -> None:
     first = at("2024-01-01")
     calendar = [first + timedelta(days=n) for n in range(1461)]
     for cron in crons(seed, 50):
-        time_of_day = timedelta(hours=min(cron.fields[1]), minutes=min(cron.fields[0]))
+        time_of_day = timedelta(hours=min(cron._fields[1]), minutes=min(cron._fields[0]))
         matching = [day for day in calendar if brute(cron, day + time_of_day, 1)]
         assert list(days_of(cron, first, first + timedelta(days=1461))) == matching, cron
         for day in random.Random(seed).sample(calendar, 3) + matching[:1]:
@@ -352,7 +352,7 @@ def test_agreement_with_another_library(seed: int) -> None:
     rng, compared = random.Random(seed), 0
     for cron in crons(seed, 300):
         of_month, of_week = (cron.text.split()[index] for index in (2, 4))
-        if _other_rule(of_month, 31, cron.fields[2]) or _other_rule(of_week, 7, cron.fields[4]):
+        if _other_rule(of_month, 31, cron._fields[2]) or _other_rule(of_week, 7, cron._fields[4]):
             continue
         if any(first == last for first, last in re.findall(r"(\d+)-(\d+)/", cron.text)):
             continue
@@ -516,7 +516,7 @@ def test_zones_agree_with_another_library_and_brute_force(zone: str) -> None:
     ]
     for cron in crons(int(zone.encode().hex()[:8], 16), 50):
         of_month, of_week = (cron.text.split()[index] for index in (2, 4))
-        if _other_rule(of_month, 31, cron.fields[2]) or _other_rule(of_week, 7, cron.fields[4]):
+        if _other_rule(of_month, 31, cron._fields[2]) or _other_rule(of_week, 7, cron._fields[4]):
             continue
         if any(first == last for first, last in re.findall(r"(\d+)-(\d+)/", cron.text)):
             continue
@@ -548,7 +548,7 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
     # contract: T3: an existing schedule in UTC keeps its own
     plain, berlin = Cron("0 9 * * 1-5"), Cron("0 9 * * 1-5", timezone="Europe/Berlin")
     assert Cron("0 9 * * 1-5", timezone="UTC") == plain
-    assert Cron("0 9 * * 1-5", timezone="UTC").fingerprint == plain.fingerprint
+    assert Cron("0 9 * * 1-5", timezone="UTC")._fingerprint == plain._fingerprint
     assert berlin == Cron("00 9 * * 1,2-5", timezone="Europe/Berlin")
     assert len({plain, berlin, Cron("0 9 * * 1-5", timezone="Europe/Paris")}) == 3
     # The same minutes on most days, but not when the clock changes.
@@ -595,16 +595,16 @@ def test_there_is_no_occurrence_after_year_9999_in_any_time_zone() -> None:
 def test_the_fingerprint_is_of_the_parsed_sets() -> None:
     # contract: T3
     same = ["*/15 0 * * 1-5", "0,15,30,45 0 * * 1,2,3,4,5", " 00-45/15 000 1-31 */1 1-5 "]
-    assert {Cron(text).fingerprint for text in same} == {Cron(same[0]).fingerprint}
+    assert {Cron(text)._fingerprint for text in same} == {Cron(same[0])._fingerprint}
     assert len({Cron(text) for text in same}) == 1
     others = ["*/15 1 * * 1-5", "*/20 0 * * 1-5", "*/15 0 1 * 1-5", "*/15 0 * 1 1-5", "*/15 0 * * 1"]
-    assert len({Cron(text).fingerprint for text in [same[0], *others]}) == 6
+    assert len({Cron(text)._fingerprint for text in [same[0], *others]}) == 6
     assert Cron(same[0]) != Cron(others[0])
 
 
 def test_the_fingerprint_never_changes() -> None:
     # contract: T3: it is stored, and another one fails a start (T7)
-    assert Cron("0 9 * * 1-5").fingerprint == "459560bfcd684dda2aaf760fd1c4d069542f19514e780996ba8330372ed2b352"
+    assert Cron("0 9 * * 1-5")._fingerprint == "459560bfcd684dda2aaf760fd1c4d069542f19514e780996ba8330372ed2b352"
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def test_the_table_of_settings_is_complete() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "bound"), [item for item in Settings.bounds().items() if isinstance(item[1], IntType)]
+    ("path", "bound"), [item for item in Settings._bounds().items() if isinstance(item[1], IntType)]
 )
 def test_a_bound_on_the_page_is_that_of_the_code(path: str, bound: IntType) -> None:
     # contract: M2

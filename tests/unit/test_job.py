@@ -74,7 +74,7 @@ class Host:
 
     def enqueue_many(self, calls: Any, connection: Any = None) -> list[Enqueued]:
         self.calls += 1
-        self.written += [call.request for call in calls]
+        self.written += [call._request for call in calls]
         return [Enqueued(number, True, State.PENDING) for number, _ in enumerate(calls, 1)]
 
     async def aenqueue_many(self, calls: Any, connection: Any = None) -> list[Enqueued]:
@@ -531,8 +531,8 @@ def test_annotations_may_name_types_that_the_import_defines_later(monkeypatch: p
             use()
     exec("@dataclass\nclass Order:\n    number: int\nmodels.Number = int", vars(module))
     app._check_start()
-    assert module.plain.prepare(module.Order(7)).request.lock == "7"
-    assert module.nested.prepare(module.Parcel(module.Order(7))).request.payload == '{"parcel":{"order":{"number":7}}}'
+    assert module.plain.prepare(module.Order(7))._request.lock == "7"
+    assert module.nested.prepare(module.Parcel(module.Order(7)))._request.payload == '{"parcel":{"order":{"number":7}}}'
     with pytest.raises(DeclarationError, match="parameter error"):  # other mistakes don't wait
         exec("@app.job\ndef other(error: Exception): ...", vars(module))
 
@@ -683,7 +683,10 @@ def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None
 
 def test_a_job_may_once_have_had_no_input() -> None:
     # contract: J10
-    job = JobGroup().declare("news.publish", signature=taking(Publish), **POLICY, accepts=[lambda: Publish(0)])
+    def nothing() -> Publish:
+        return Publish(0)
+
+    job = JobGroup().declare("news.publish", signature=taking(Publish), **POLICY, accepts=[nothing])
     assert job._decode(job._fingerprints[1], b"{}") == {"input": Publish(0)}
 
 

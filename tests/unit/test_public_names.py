@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import difflib
 import inspect
 import pydoc
 import re
@@ -21,61 +22,43 @@ from rowlock.celery.internals import INTERNALS
 from rowlock.flask import Rowlock
 from rowlock.model.context import ProcessContext
 from rowlock.worker.process.signals import Signals
+from support import api
 
 ROOT = Path(__file__).parents[2]
-PUBLIC = {
-    "rowlock": """
-        Access Ack AdvisoryLock App Archive Backoff Batch BatchEnded Call Context Cron Dead Drop Enqueued Event
-        Every Id Job JobGroup JobRecord
-        Lease Lifecycle Outcome Published QueueTable Retention Retry RowLock RowlockError SafeError Secret
-        Settings Signal Snooze State StopReason Ttl current_context
-    """,
-    "rowlock.types": """
-        DatabaseStatus Problem ProblemKind Status
-        Action ActionOptions Audit AuditEntry AuditPage BatchStatus Batches Bucket BulkResult ChangeOptions
-        UpdateOptions
-        ConfiguredJob Count DeclareOptions EnqueueOptions ErrorCategory Explanation FailedAttempt FailureSummary Finding
-        HealthReport JobFilter JobOptions LimitInfo Limits LoopReport Metric Page Progress QueueInfo Queues Reason
-        RetentionPlan RetentionView Sample ScheduleInfo ScheduleOptions
-        ScheduleState Schedules StoredJobs SubscribeOptions Subscription
-        JobSteps SignalInfo StepInfo Steps SweepReport TableSweep WorkerInfo Workers
-    """,
-    "rowlock.testing": """
-        EnqueuedJob Failure KitError TestApp assert_idempotent context fault
-    """,
-    "rowlock.adapters": """
-        Host HostedAttempt NotReceivedError PortableError declare_task hosting joined_connection run_worker set_defaults
-        undeclare with_new_key cover_time_limit lease_left_s log outlast_lease since_outage_s prepare_process
-        Discarded Lost NOTES_QUEUE Retried TASK_HEADER add_problems has_unfinished unfinished_jobs
-    """,
-    "App": """
-        status
-        aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare
-        declared_jobs declared_limits declared_queues enqueue enqueue_many check health include job jobs lifecycle
-        lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
-        in_schema schedule schemas
-        retention_guard schedules send_task settings steps stop subscribe subscriptions task worker
-        worker_thread run_burst workers load on_load
-    """,
-    "JobGroup": """
-        actor app database declare job jobs site subscribe subscriptions task
-    """,
-    "Job": """
-        aenqueue aenqueue_many aliases apply_async await_result backoff database dedupe_for defer defer_async
-        delay enqueue enqueue_many executor expires handler lease limit lock
-        max_attempts name overrun prepare priority queue result retry_on schedule send timeout
-        asignal signal apublished published
-        transactional using wait_result count_interruptions soft_timeout drop_arguments
-    """,
+HINTS = {
+    "rowlock.App": {"task", "actor", "enqueue", "send_task"},
+    "rowlock.JobGroup": {"task", "actor"},
+    "rowlock.Job": {"delay", "send", "apply_async", "defer", "defer_async"},
+    "rowlock.flask.Rowlock": {"task", "actor", "enqueue", "send_task"},
 }
+"""Other libraries' words. These methods only raise an error that names Rowlock's."""
 
 
-def test_the_public_names_and_members_are_these() -> None:
+def test_the_interface_is_that_of_the_snapshot() -> None:
+    stored = api.SNAPSHOT.read_text(encoding="utf-8")
+    changes = "\n".join(difflib.unified_diff(stored.splitlines(), api.described().splitlines(), lineterm=""))
+    assert not changes, f"The interface has changed. If you meant that, run `make api`.\n{changes}"
+
+
+def test_a_member_without_an_underscore_is_in_the_reference() -> None:
+    listed = api.reference()
     app = App("sqlite:///unused.db", max_attempts=1, timeout=1)
-    found = {module.__name__: set(module.__all__) for module in (rowlock, types, testing, adapters)}
-    for value in (app, JobGroup(), app.declare("job")):
-        found[type(value).__name__] = {name for name in dir(value) if name[0] != "_"}
-    assert found == {owner: set(names.split()) for owner, names in PUBLIC.items()}
+    instances = {type(each): each for each in (app, JobGroup(), app.declare("job"))}
+    for path, cls in api.public().items():
+        if not inspect.isclass(cls):
+            continue
+        owners = [each for each in cls.__mro__ if each.__module__.startswith("rowlock.")]
+        foreign = {name for each in cls.__mro__ if each not in owners for name in dir(each)}
+        found = {name for name in dir(instances.get(cls, cls)) if name[0] != "_"} - HINTS.get(path, set())
+        members = api.members(cls).keys() - {"__init__"}
+        assert found - foreign <= members, path
+        assert set(listed.get(path) or members) == members, path  # without a list, the reference shows all
+
+
+def test_the_reference_hides_only_names_with_an_underscore() -> None:
+    files = [ROOT / "mkdocs.yml", *ROOT.glob("docs/reference/api*.md")]
+    filters = [line for file in files for line in re.findall(r"filters:.*", file.read_text(encoding="utf-8"))]
+    assert filters == ['filters: ["!^_"]']
 
 
 def test_a_context_in_a_handler_process_has_no_more_public_members() -> None:
@@ -128,28 +111,25 @@ def test_the_version_is_that_of_the_project() -> None:
 
 
 def test_the_reference_has_every_name_of_the_package() -> None:
-    page = (ROOT / "docs" / "reference/api.md").read_text(encoding="utf-8")
-    assert sorted(re.findall(r"::: rowlock\.(\w+)", page)) == rowlock.__all__
+    assert {f"rowlock.{name}" for name in rowlock.__all__} <= api.reference().keys()
 
 
 def documented() -> Iterator[tuple[Any, str]]:
     """Yield each function of the reference with its docstring. An async form also gets that of its sync form."""
-    hidden = "|".join(re.findall(r'- "!(.*)"', (ROOT / "mkdocs.yml").read_text(encoding="utf-8")))
     values = [getattr(module, name) for module in (rowlock, types, testing, adapters) for name in module.__all__]
     for value in (*values, Rowlock, otel.instrument, sentry.instrument):
         if inspect.isfunction(value):
             yield value, value.__doc__ or ""
             continue
+        if not inspect.isclass(value):
+            continue
         for name, method in inspect.getmembers(value, inspect.isroutine):
             if not (getattr(method, "__module__", None) or "").startswith("rowlock"):
                 continue
             if name == "__init__":
-                made_by_rowlock = (
-                    value in (Context, rowlock.Job, testing.EnqueuedJob) or value.__name__ in types.__all__
-                )
-                if not made_by_rowlock and method.__code__.co_filename.endswith(".py"):
+                if not api.is_made_by_rowlock(value) and method.__code__.co_filename.endswith(".py"):
                     yield method, value.__doc__
-            elif not re.search(hidden, name):
+            elif name in api.members(value):
                 text = method.__doc__ or ""
                 yield method, text + getattr(value, name[1:]).__doc__ if f"`{name[1:]}`" in text else text
 

@@ -76,8 +76,8 @@ def test_every_role_can_be_given_in_each_way() -> None:
     ]
     described.append(QueueTable(Mail, **{**by_name, "payload": "text"}, claim=Lease(60)))
     for each in described:
-        assert {role: column.name for role, column in each.roles.items()} == names
-        assert all(column is c[column.key] for column in each.roles.values())
+        assert {role: column.name for role, column in each._roles.items()} == names
+        assert all(column is c[column.key] for column in each._roles.values())
 
 
 def test_a_queue_table_has_a_readable_repr() -> None:
@@ -85,12 +85,12 @@ def test_a_queue_table_has_a_readable_repr() -> None:
     mail = QueueTable(Mail, id="id")
     assert (mail.table, mail.model, mail.name, mail.attempt_from) == (Mail.__table__, Mail, "mail", 1)
     assert mail.claim == RowLock()
-    assert list(mail.roles) == ["id"]
-    assert mail.key_columns == ()
-    assert (mail.site.module, mail.site.file) == (__name__, __file__)
+    assert list(mail._roles) == ["id"]
+    assert mail._key_columns == ()
+    assert (mail._site.module, mail._site.file) == (__name__, __file__)
     assert repr(mail).startswith("<QueueTable 'mail' (test_queue_table.py:")
     with pytest.raises(TypeError):
-        mail.roles["group"] = mail.roles["id"]  # type: ignore[index]
+        mail._roles["group"] = mail._roles["id"]  # type: ignore[index]
 
 
 def test_a_table_with_a_schema_is_named_with_it() -> None:
@@ -103,8 +103,8 @@ def test_a_table_with_a_schema_is_named_with_it() -> None:
 def test_a_key_names_columns_that_may_play_roles_too() -> None:
     # contract: C6 Q1
     mail = QueueTable(Mail, id="id", group="kind", claim=AdvisoryLock("{text}-{kind}-{account}-{kind}"))
-    assert [column.name for column in mail.key_columns] == ["body", "kind", "account"]
-    assert QueueTable(Mail, id="id", claim=AdvisoryLock("one")).key_columns == ()
+    assert [column.name for column in mail._key_columns] == ["body", "kind", "account"]
+    assert QueueTable(Mail, id="id", claim=AdvisoryLock("one"))._key_columns == ()
 
 
 def test_a_model_may_name_classes_that_are_not_there_yet() -> None:
@@ -121,7 +121,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet() -> None:
         owner: Mapped[Any] = relationship("Owner")
 
     described = QueueTable(Job, id="id", group=Job.owner_id)
-    assert described.roles["group"].name == "owner_id"
+    assert described._roles["group"].name == "owner_id"
     for relation in "owner", Job.owner:
         with pytest.raises(DeclarationError, match=r"group: .*column"):
             QueueTable(Job, id="id", group=relation)
@@ -143,7 +143,7 @@ class Epoch(TypeDecorator[datetime]):
 def test_custom_column_types_are_trusted() -> None:
     # contract: Q1
     work = table(Column("id", Integer, primary_key=True), Column("at", Epoch), Column("n", Epoch))
-    assert set(QueueTable(work, id="id", run_at="at", attempt="n").roles) == {"id", "run_at", "attempt"}
+    assert set(QueueTable(work, id="id", run_at="at", attempt="n")._roles) == {"id", "run_at", "attempt"}
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_custom_column_types_are_trusted() -> None:
 )
 def test_an_id_column_must_be_unique_in_the_declared_table(columns: list[Any]) -> None:
     # contract: Q1
-    assert QueueTable(table(*columns), id="id").roles["id"].name == "id"
+    assert QueueTable(table(*columns), id="id")._roles["id"].name == "id"
 
 
 # --- refusing ------------------------------------------------------------------------------------------------

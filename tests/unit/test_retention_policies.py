@@ -165,11 +165,11 @@ def test_only_when_selects_rows() -> None:
 def test_the_archive_age_cannot_exceed_the_retention() -> None:
     # contract: N7
     both = Lifecycle("audit", retention=Retention("90d"), archive=Archive("old", "30d", "1y"))
-    assert both.window == 30 * DAY
-    assert Lifecycle("audit", retention=Retention("90d"), archive=Archive("old")).window == 90 * DAY
-    assert Lifecycle("audit", archive=Archive("old", "2d")).window == 2 * DAY
-    assert Lifecycle("event", ttl=Ttl("at", "3h")).window == timedelta(hours=3)
-    assert Lifecycle("record").window is None
+    assert both._window == 30 * DAY
+    assert Lifecycle("audit", retention=Retention("90d"), archive=Archive("old"))._window == 90 * DAY
+    assert Lifecycle("audit", archive=Archive("old", "2d"))._window == 2 * DAY
+    assert Lifecycle("event", ttl=Ttl("at", "3h"))._window == timedelta(hours=3)
+    assert Lifecycle("record")._window is None
     for wrong in (
         lambda: Lifecycle("audit", retention=Retention("90d"), archive=Archive("old", "91d")),
         lambda: Lifecycle("audit", retention=Retention("90d"), archive=Archive("old", keep="90d")),
@@ -237,6 +237,6 @@ def test_reports_can_be_merged() -> None:
     # contract: N8
     one = SweepReport(3, 1, ("a",), ("v",), 10, True, 1.0, (TableSweep("default", "t", 3, 1),))
     two = SweepReport(2, 0, ("a", "b"), ("v",), 5, False, 0.5, (TableSweep("other", "t", 2),))
-    both = one.plus(two)
+    both = one._plus(two)
     assert (both.swept, both.skipped, both.errors, both.violations) == (5, 1, ("a", "b"), ("v",))
     assert (both.reclaimed, both.finished, both.seconds, len(both.tables)) == (15, False, 1.5, 2)

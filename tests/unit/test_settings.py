@@ -86,7 +86,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
     file.write_text(json.dumps(TOUR))
     for source in (TOUR, file, str(file)):
         settings = Settings.load(source)
-        assert settings.as_effective() == {
+        assert settings._as_effective() == {
             **TOUR,
             "database": {"default": {**TOUR["database"]["default"], "notify": True}},
             "job": {
@@ -247,25 +247,25 @@ def test_a_port_is_needed_to_serve_health() -> None:
 def test_workers_of_a_queue() -> None:
     # contract: M2
     settings = Settings.load({"job": {"workers": 9, "queues": {"billing": 2}}})
-    assert settings.workers_for("billing") == 2
-    assert settings.workers_for("other") == 9
+    assert settings._workers_for("billing") == 2
+    assert settings._workers_for("other") == 9
 
 
 def test_explicit_settings_are_tracked() -> None:
     # contract: M1, M2
     settings = Settings.load(TOUR)
     for path in ("job", "job.queues", "job.queues.billing", "job.workers", "database.default.url", "health.port"):
-        assert settings.given(path)
+        assert settings._given(path)
     for path in ("job.queues.other", "job.overrun_ms", "job.sweep_ms", "database.reports", "nonsense"):
-        assert not settings.given(path)
-    assert not Settings.load().given("job")
+        assert not settings._given(path)
+    assert not Settings.load()._given("job")
 
 
 def test_later_changes_of_the_object_do_not_matter() -> None:
     source = {"job": {"queues": {"billing": 2}}}
     settings = Settings.load(source)
     source["job"]["queues"]["billing"] = 0
-    assert settings.workers_for("billing") == 2
+    assert settings._workers_for("billing") == 2
 
 
 # --- the file --------------------------------------------------------------------------------------------------
@@ -424,7 +424,7 @@ def test_a_url_is_shown_without_its_secrets(url: str, shown: str) -> None:
     # contract: M1, S6
     settings = Settings.load({"database": {"default": {"url": url}}})
     assert masked(url) == shown
-    assert settings.as_effective()["database"]["default"]["url"] == shown
+    assert settings._as_effective()["database"]["default"]["url"] == shown
     for text in (repr(settings), str(settings), repr(settings.database), repr(settings.database["default"].url)):
         assert "S3CR3T" not in text
         assert shown in text
@@ -443,8 +443,8 @@ def test_no_password_is_ever_shown(password: str) -> None:
 def test_effective_settings_can_be_loaded_again() -> None:
     # contract: M1
     for source in (TOUR, {}, {"job": {"overrun_ms": 5}}, {"database": {"default": {"pooler": "transaction"}}}):
-        effective = Settings.load(source).as_effective()
-        assert Settings.load(json.loads(json.dumps(effective))).as_effective() == effective
+        effective = Settings.load(source)._as_effective()
+        assert Settings.load(json.loads(json.dumps(effective)))._as_effective() == effective
 
 
 def test_settings_can_be_sent_to_another_process() -> None:

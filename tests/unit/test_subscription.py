@@ -130,7 +130,7 @@ def test_defaults_are_those_of_the_contract(jobs: JobGroup) -> None:
     assert (send.workers, send.batch_size, send.max_attempts, send.dead_letter) == (None, None, None, None)
     assert (send.timeout, send.backoff, send.poll, send.overrun) == (timedelta(hours=1), None, None, None)
     assert (send.on_decode_error, send.transactional, send.fifo) == ("retry", False, False)
-    assert (send._is_async, send._signature.wants_context, send.takes_row) == (False, False, False)
+    assert (send._is_async, send._signature.wants_context, send._takes_row) == (False, False, False)
     assert (send._site.module, send._site.file) == (__name__, __file__)
     assert repr(send).startswith("<Subscription 'mail' (test_subscription.py:")
     assert jobs.subscriptions == [send]
@@ -414,7 +414,7 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
     @jobs.subscribe(GROUPED, group="f", batch_size=2)
     def many_at_once(ctx: Context, input: list[Annotated[Mail, "annotated"]]) -> list[Drop] | Retry | None: ...
 
-    assert [each.arguments("input", "context") for each in jobs.subscriptions] == [
+    assert [each._arguments("input", "context") for each in jobs.subscriptions] == [
         ("input", "context"),
         ("context", "input"),
         ("context",),
@@ -497,7 +497,7 @@ def test_a_row_is_an_instance_of_its_own_tables_class() -> None:
 def test_a_payload_is_decoded_strictly() -> None:
     # contract: Q4 Q7 W5
     send = taking(Mail)
-    assert not send.takes_row
+    assert not send._takes_row
     assert send.read('{"to": "ann"}') == send.read(b'{"to":"ann"}') == Mail("ann")
     assert taking(Note).read('{"text": "x"}') == {"text": "x"}
     for corrupt in ('{"to": 1}', '{"to": "ann", "cc": "bob"}', "{", b"\xff", None, 5, json.dumps([])):
@@ -508,16 +508,16 @@ def test_a_payload_is_decoded_strictly() -> None:
 def test_a_plain_payload_is_what_is_stored() -> None:
     # contract: Q4 Q7
     text, raw = taking(str), taking(bytes)
-    assert text.read("é") == text.read("é".encode()) == text.read(memoryview("é".encode())) == "é"
-    assert raw.read("é") == raw.read("é".encode()) == "é".encode()
-    assert raw.read(b"\xff") == b"\xff"
-    assert type(raw.read(memoryview(b"a"))) is bytes
+    assert text._read("é") == text._read("é".encode()) == text._read(memoryview("é".encode())) == "é"
+    assert raw._read("é") == raw._read("é".encode()) == "é".encode()
+    assert raw._read(b"\xff") == b"\xff"
+    assert type(raw._read(memoryview(b"a"))) is bytes
     for corrupt in b"\xff", "\ud800":
         with pytest.raises(CorruptPayload, match=r"the payload in mail\.body isn't valid UTF-8"):
-            text.read(corrupt)
+            text._read(corrupt)
     for nothing in None, 5:
         with pytest.raises(CorruptPayload, match=r"mail\.body is NULL or a number"):
-            raw.read(nothing)
+            raw._read(nothing)
 
 
 RAW = {"id": 1, "kind": "a", "body": "hello", "extra": {"n": 1}, "sent_at": None, "owner_id": 7}
@@ -527,7 +527,7 @@ RAW = {"id": 1, "kind": "a", "body": "hello", "extra": {"n": 1}, "sent_at": None
 def test_a_row_may_be_a_mapping(annotation: Any) -> None:
     # contract: Q4
     rows = taking(annotation, ROWS)
-    assert rows.takes_row
+    assert rows._takes_row
     assert rows.read(RAW) == RAW
     assert rows.read(RAW) is not RAW
 
@@ -615,7 +615,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet(jobs: JobGroup) -> None
         __tablename__ = "other"
         id: Mapped[int] = mapped_column(primary_key=True)
 
-    assert work.read({"id": 1, "other_id": 2}).other_id == 2
+    assert work._read({"id": 1, "other_id": 2}).other_id == 2
 
 
 # --- applications (J11, Q3) ----------------------------------------------------------------------------------
@@ -688,6 +688,6 @@ def test_options_that_a_table_cannot_support_warn(
 ) -> None:
     # contract: Q5 J1
     table = QueueTable(MailJob, id="id", payload="body", **roles)
-    startup_warnings = list(taking(Mail, table, **options).startup_warnings())
+    startup_warnings = list(taking(Mail, table, **options)._startup_warnings())
     assert len(startup_warnings) == len(words)
     assert all(word in doubt and "tried forever" in doubt for word, doubt in zip(words, startup_warnings, strict=True))

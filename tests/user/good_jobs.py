@@ -377,5 +377,5 @@ async def subscriptions(ctx: Context, listed: JobGroup) -> None:
     assert_type(quiet.handler(messages=[]), None)
     assert_type(any_row.handler({"id": 1}, ctx), None)
     assert_type(welcome.name, str)
-    assert_type(welcome.table.roles["id"], Column[Any])
+    assert_type(welcome.table.name, str)
     assert_type(listed.subscriptions, list[Subscription[Any]])

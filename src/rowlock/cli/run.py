@@ -36,7 +36,7 @@ Schema = Annotated[
         "--schema",
         metavar="NAME",
         show_default=False,
-        help="Serve only this schema, besides the main one. Can be repeated.",
+        help="Serve only this schema, besides the main one. Can be repeated. Provisional.",
     ),
 ]
 Wait = Annotated[

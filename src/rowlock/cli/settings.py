@@ -28,9 +28,9 @@ def settings(app: Application = None, json: Json = False) -> None:
     from rowlock.model.settings.url import masked
 
     loaded_app = application(app)
-    effective = loaded_app.settings.as_effective()
+    effective = loaded_app.settings._as_effective()
     for name, db in loaded_app.databases.items():
-        if db.tenant is None and not loaded_app.settings.given(f"database.{name}.url"):  # given in code
+        if db.tenant is None and not loaded_app.settings._given(f"database.{name}.url"):  # given in code
             url = masked(db.url.render_as_string(hide_password=True))
             effective["database"].setdefault(name, {})["url"] = url
     if json:
@@ -38,20 +38,20 @@ def settings(app: Application = None, json: Json = False) -> None:
             {
                 "origin": loaded_app.settings.origin,
                 "settings": effective,
-                "given": sorted(loaded_app.settings.paths),
-                "bounds": {path: _as_json(bound) for path, bound in loaded_app.settings.bounds().items()},
+                "given": sorted(loaded_app.settings._paths),
+                "bounds": {path: _as_json(bound) for path, bound in loaded_app.settings._bounds().items()},
             }
         )
         return
     rows = [
         (path, _text(value), _origin(loaded_app, path), bound)
-        for path, value, bound in _all(effective, loaded_app.settings.bounds())
+        for path, value, bound in _all(effective, loaded_app.settings._bounds())
     ]
     output.table(("setting", "value", "from", "bounds"), rows)
 
 
 def _origin(loaded_app: App, path: str) -> str:
-    if loaded_app.settings.given(path):
+    if loaded_app.settings._given(path):
         return loaded_app.settings.origin
     return "code" if path.startswith("database.") and path.endswith(".url") else "default"
 

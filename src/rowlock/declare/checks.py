@@ -39,8 +39,8 @@ def not_included(groups: list[JobGroup]) -> list[Finding]:
     """Return the groups that have jobs but that no application has included."""
     return [
         Finding(
-            group.site.file,
-            group.site.line,
+            group._site.file,
+            group._site.line,
             "not-included",
             f"a JobGroup with {_many(group)} isn't included in any application. Add its module to App(include=[…]), "
             "or call app.include(…).",

@@ -246,11 +246,11 @@ class JobGroup(JobDecorators):
         self._subscriptions: list[Subscription[Any]] = []
         self.app: GroupApp | None = None
         """The application that has included this group."""
-        self.site = site_of(caller())
+        self._site = site_of(caller())
         register_group(self)
 
     def __repr__(self) -> str:
-        return f"<JobGroup of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
+        return f"<JobGroup of {self._site.module} ({self._site}), {len(self._jobs)} jobs>"
 
     @property
     def _group(self) -> JobGroup:

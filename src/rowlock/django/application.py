@@ -82,7 +82,7 @@ class DjangoApp(App):
 
     def reconfigure(self) -> None:
         """Apply a changed `TASKS` setting, as after `override_settings`. Jobs of `@app.job` stay."""
-        settings = get_config().settings().with_job_defaults(self._job_defaults)
+        settings = get_config().settings()._with_job_defaults(self._job_defaults)
         self.config = Config({}, {"incomplete": True})  # if this fails, the next use tries again
         self.close()
         self._parts = replace(self._parts, settings=settings, databases=self._configure(None, None, settings))

@@ -58,7 +58,7 @@ class Config(NamedTuple):
     def settings(self) -> Settings:
         """Return Rowlock's settings. Raises `SettingsError`."""
         given = self.options.get("SETTINGS", {})
-        for path in Settings.load(given).paths:
+        for path in Settings.load(given)._paths:
             is_other = path.startswith("database.") and path.split(".")[1] != "default"
             if path == "database.default.schemas":
                 raise SettingsError(
@@ -71,7 +71,7 @@ class Config(NamedTuple):
                     "OPTIONS['DATABASE'] to its alias, and put its other settings under database.default."
                 )
         database = {"default": {"auto_migrate": False, **given.get("database", {}).get("default", {})}}
-        return Settings.load({**given, "database": database}).with_errors(self.options.get("ERRORS"))
+        return Settings.load({**given, "database": database})._with_errors(self.options.get("ERRORS"))
 
 
 @cache

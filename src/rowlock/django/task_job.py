@@ -116,7 +116,7 @@ class TaskJob:
     def _key_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
         if self._key is None:
             return None
-        payload = self.job.prepare(*args, **kwargs).request.payload
+        payload = self.job.prepare(*args, **kwargs)._request.payload
         return fill(self._key.text, self.job._parameters.template_values(payload))
 
     def result(

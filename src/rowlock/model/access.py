@@ -19,6 +19,7 @@ class Access:
         schemas: Allow only these schemas and databases, such as `["acme"]`. A main schema has the name of its database,
             such as "default". Names that aren't configured are ignored. The default, None, allows all.
             Checking the URL instead doesn't keep users apart, because a page such as `/jobs` covers all schemas.
+            Provisional.
 
     Raises:
         TypeError: `act` or `payloads` isn't True or False, or `schemas` isn't a collection of strings.

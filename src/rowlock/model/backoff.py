@@ -54,6 +54,6 @@ class Backoff:
         sample = min(max(jitter, 0.0), 1.0)
         return timedelta(microseconds=full - int(full * _JITTER_SHARE * sample))
 
-    def delay_ms(self, attempt: int, jitter: float = 0.0) -> int:
+    def _delay_ms(self, attempt: int, jitter: float = 0.0) -> int:
         """Return `delay` in whole milliseconds, at least 1. It is rounded down, so that it never exceeds the cap."""
         return max(self.delay(attempt, jitter) // MILLISECOND, 1)

@@ -16,7 +16,7 @@ class Batch:
     id: int
     database: str = "default"
     """The name of the database that stores all jobs of the batch."""
-    member: int | None = field(default=None, compare=False, repr=False)
+    _member: int | None = field(default=None, compare=False, repr=False)
     """The id of the running job, if this handle comes from `ctx.batch`.
 
     Every batch that contains the running job also waits for the jobs that are enqueued with this handle.

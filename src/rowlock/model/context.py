@@ -134,7 +134,7 @@ class Context:
     database: str
     """The name of the database that has the job. A tenant schema is appended, as in "default.t7"."""
     schema: str | None
-    """The job's schema, one of `database.<name>.schemas`. None in the database's main schema."""
+    """The job's schema, one of `database.<name>.schemas`. None in the database's main schema. Provisional."""
     run_at: datetime
     """When the job was due, in UTC. For a schedule, this is the scheduled time."""
     arguments: Mapping[str, Any]

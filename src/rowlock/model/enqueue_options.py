@@ -94,7 +94,7 @@ class EnqueueOptions(TypedDict, total=False):
     """The batch that the job belongs to: the handle from `app.batch(…)`, or `ctx.batch` in a handler."""
     schema: str | None
     """One of `database.<name>.schemas`. The default is the schema of the `batch`, else of `app.in_schema` or the
-    running handler, else the database's main schema."""
+    running handler, else the database's main schema. Provisional."""
 
 
 class EnqueueRequest(msgspec.Struct, gc=False):

@@ -13,7 +13,7 @@ from rowlock.model.source_location import Site
 class RegisteredGroup(Protocol):
     """The part of `JobGroup` that the engine reads."""
 
-    site: Site
+    _site: Site
 
     @property
     def jobs(self) -> Sequence[Job[Any, Any]]:
@@ -36,4 +36,4 @@ def register_group(group: RegisteredGroup) -> None:
 
 def registered_groups() -> list[RegisteredGroup]:
     """Return all groups in source order."""
-    return sorted(_groups, key=lambda group: group.site)
+    return sorted(_groups, key=lambda group: group._site)

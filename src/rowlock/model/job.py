@@ -189,14 +189,14 @@ class Call(msgspec.Struct, Generic[H], frozen=True, gc=False):
     """A validated call of a job that isn't written yet. Created by `job.prepare(…)`.
 
     Pass it to `app.enqueue_many`, `app.batch(then=…)` or `ctx.child`. Its arguments are already encoded, so later
-    changes to them have no effect. It can be enqueued more than once. Only `job` is public.
+    changes to them have no effect. It can be enqueued more than once.
     """
 
     job: Job[Any, H]
-    request: EnqueueRequest
-    options: Mapping[str, Any]
+    _request: EnqueueRequest
+    _options: Mapping[str, Any]
     """The arguments of `using`, with `connection` and `detached`."""
-    placeholder: LateArgument | None = None
+    _placeholder: LateArgument | None = None
     """The stand-in for an argument that is still missing. Such a call can't be enqueued directly."""
 
     def __repr__(self) -> str:
@@ -431,7 +431,7 @@ class ConfiguredJob(Generic[P, H]):
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
         """
         key = self._fields.get("key")
-        return self._app().steps._read(self._job, self._options, key, published, id, until, timeout)  # noqa: SLF001
+        return self._app().steps._read(self._job, self._options, key, published, id, until, timeout)
 
     async def apublished(
         self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
@@ -505,9 +505,9 @@ class ConfiguredJob(Generic[P, H]):
                 "jobs together."
             )
         if not self._fields:
-            return Call(call.job, call.request, {**self._options, **call.options}, call.placeholder)
-        both = self.using(**call.options)
-        return Call(call.job, msgspec.structs.replace(call.request, **both._fields), both._options, call.placeholder)  # noqa: SLF001
+            return Call(call.job, call._request, {**self._options, **call._options}, call._placeholder)
+        both = self.using(**call._options)
+        return Call(call.job, msgspec.structs.replace(call._request, **both._fields), both._options, call._placeholder)
 
 
 class Job(ConfiguredJob[P, H]):
@@ -736,8 +736,8 @@ class Job(ConfiguredJob[P, H]):
         return self._versions.decode(fingerprint, payload, self._encode_upgraded)
 
     def _encode_upgraded(self, value: Any) -> str:
-        if value.__class__ is Call and value.job is self and value.placeholder is None:
-            return value.request.payload
+        if value.__class__ is Call and value.job is self and value._placeholder is None:
+            return value._request.payload
         args = (value,) if self._parameters.names or value is not None else ()
         return self._parameters.encode(self._parameters.bind(args, {}))
 

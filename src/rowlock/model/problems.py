@@ -11,7 +11,7 @@ MAX_WAIT = timedelta(minutes=5)
 
 
 class ProblemKind(StrEnum):
-    """The kinds of problem, in the order in which they are reported: likely causes before their effects."""
+    """The kinds of problem, in the order of a report: likely causes before their effects. Provisional."""
 
     UNREADABLE = "unreadable"
     """A database or a queue table can't be read."""
@@ -90,4 +90,4 @@ class Problem:
     job_id: int | None = None
     """The id of a job in `database` to inspect for the cause."""
     schemas: tuple[str, ...] = ()
-    """If several schemas have this problem, their database names. `database` is then one of them."""
+    """If several schemas have this problem, their database names. `database` is then one of them. Provisional."""

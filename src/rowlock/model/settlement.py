@@ -261,7 +261,7 @@ def decide(
             token,
             State.DEAD if last else State.PENDING,
             category.value,
-            delay_ms=None if last else backoff.delay_ms(attempt, jitter),
+            delay_ms=None if last else backoff._delay_ms(attempt, jitter),
             category=category,
             error_class=None if error is None else error_class(error),
             summary=(full_summary if keep_texts else safe_summary)(error),

@@ -65,7 +65,7 @@ def _listed(found: Sequence[EnqueuedJob], now: datetime, wanted: Wanted | None =
     for each in found[:MAX_SHOWN]:
         record = each.record
         key = "" if record.key is None else f", key {record.key!r}"
-        lines.append(f"    #{record.id} {_state(record, now)}, queue {record.queue!r}{key}: {each.shown_input()}")
+        lines.append(f"    #{record.id} {_state(record, now)}, queue {record.queue!r}{key}: {each._shown_input()}")
         if wanted is not None:
             lines.append(f"      {'; '.join(wanted.differences(each))}")
     return lines if len(found) <= MAX_SHOWN else [*lines, f"    … and {len(found) - MAX_SHOWN} more"]

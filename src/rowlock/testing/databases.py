@@ -279,7 +279,7 @@ def make_databases(
 
     for name in names:
         main = make(name, targets.get(name), settings.database[name].schema if name in settings.database else None)
-        for tenant in settings.tenants(name):
+        for tenant in settings._tenants(name):
             # Use a SQLite file if the schema would be outside the test database, as on MySQL.
             is_inside = main.dialect.catalog.test_schema(main.url, tenant) == tenant
             db = make(tenant_name(name, tenant), targets.get(name) if is_inside else None, tenant)

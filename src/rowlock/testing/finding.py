@@ -45,11 +45,11 @@ class EnqueuedJob:
         """The first argument, or None if there is none. Raises what `arguments` raises."""
         return next(iter(self.arguments.values()), None)
 
-    def value_of(self, name: str) -> Any:
+    def _value_of(self, name: str) -> Any:
         """Return the named argument, or the named field of the first argument."""
         return _get(self.input, name) if self._job._parameters.is_field(name) else self.arguments.get(name)
 
-    def shown_input(self) -> str:
+    def _shown_input(self) -> str:
         """Format the arguments for a message, or explain that they can't be decoded."""
         try:
             arguments = self.arguments
@@ -80,9 +80,9 @@ class Wanted:
         if not self.where:
             return differences
         try:
-            values = {name: found.value_of(name) for name in self.where}
+            values = {name: found._value_of(name) for name in self.where}
         except Exception:  # noqa: BLE001 - this also calls the user's upgrade functions
-            return [*differences, found.shown_input()]
+            return [*differences, found._shown_input()]
         return differences + [
             f"{name} is {have!r}, not {want!r}" for name, want in self.where.items() if (have := values[name]) != want
         ]

@@ -65,7 +65,7 @@ def context(
             test ends its transaction.
         state: Stands for what `App(lifespan=…)` yields.
         batch: The batch that the job belongs to.
-        schema: What `ctx.schema` is.
+        schema: What `ctx.schema` is. Provisional.
 
     Raises:
         ArgumentError: A value is out of bounds.

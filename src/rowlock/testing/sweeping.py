@@ -25,7 +25,7 @@ async def sweep(app: CaseAppView) -> SweepReport:
         while True:
             report = await sweeper.sweep()
             assert report is not None  # no other process sweeps the databases of a test
-            total = total.plus(report)
+            total = total._plus(report)
             if report.finished or not (report.swept or report.skipped):
                 break
     return total

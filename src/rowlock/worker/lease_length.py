@@ -44,7 +44,7 @@ def is_strict(job: Job[Any, Any], settings: Settings) -> bool:
 
 def given_lease(job: Job[Any, Any], settings: Settings) -> timedelta | None:
     """Return the lease that Rowlock must not change: the job's own or, in a strict application, a given setting."""
-    return job.lease or (settings.given_lease if is_strict(job, settings) else None)
+    return job.lease or (settings._given_lease if is_strict(job, settings) else None)
 
 
 def must_cover_timeout(job: Job[Any, Any], settings: Settings, db: Database) -> bool:

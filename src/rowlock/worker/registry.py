@@ -317,7 +317,7 @@ def served_databases(app: AppView) -> dict[str, Database]:
             f"Schema {unknown[0]!r} isn't listed for any database. Check the name, or add it to "
             "database.<name>.schemas in the settings."
         )
-    return {name: db for name, db in app.databases.items() if app.settings.serves(db.tenant)}
+    return {name: db for name, db in app.databases.items() if app.settings._serves(db.tenant)}
 
 
 def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, list[str]]:
@@ -346,4 +346,4 @@ def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, li
 
 def slots_of(app: AppView, queue: str) -> int:
     """Return how many attempts of `queue` one process runs at once."""
-    return app.declared_queues.get(queue) or app.settings.workers_for(queue)
+    return app.declared_queues.get(queue) or app.settings._workers_for(queue)

@@ -44,13 +44,13 @@ def callback_of(then: object) -> Call:
     call = as_call(then)
     if call is None:
         raise ArgumentError(f"app.batch: `then` must be a job or job.prepare(…), not {type(then).__name__}.")
-    if call.request.key is not None or call.request.batch is not None:
+    if call._request.key is not None or call._request.batch is not None:
         raise ArgumentError(
             f"app.batch: the callback {call.job.name!r} can't have a key or a batch, because it is enqueued exactly "
             "once. Remove that option."
         )
-    call.request.check_expiry(call.job.name, None)
-    return Call(call.job, call.request, call.options)
+    call._request.check_expiry(call.job.name, None)
+    return Call(call.job, call._request, call._options)
 
 
 def begin(conn: Connection, db: SqlContext, then: Call) -> int:
@@ -60,12 +60,12 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     values: dict[str, Any] = {}
     if parameters.first == parameters.late:
         texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
-        templates = {name: text for name, text in texts if text and not then.options.get(name)}
+        templates = {name: text for name, text in texts if text and not then._options.get(name)}
     if templates:
-        known = parameters.template_values(then.request.payload)
+        known = parameters.template_values(then._request.payload)
         values = {name: value for name, value in known.items() if not parameters.is_field(name)}
     callback = _Callback(
-        job.name, job._names, job.max_attempts, job._timeout_ms, 0, then.request, parameters.late, templates, values
+        job.name, job._names, job.max_attempts, job._timeout_ms, 0, then._request, parameters.late, templates, values
     )
     # Store ASCII-only JSON, because the caller's connection may use a limited character set.
     return batches.begin(conn, db, job.name, json.dumps(to_builtins(callback)))

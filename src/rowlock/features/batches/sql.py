@@ -137,7 +137,7 @@ def keep_open(conn: Connection, db: SqlContext, batches: Iterable[int]) -> None:
 
 def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]) -> None:
     """Add jobs to batches. `members` are pairs of a batch and an id. Existing members are unchanged."""
-    added_by = {(batch.id, id): "NULL" if batch.member is None else int(batch.member) for batch, id in members}
+    added_by = {(batch.id, id): "NULL" if batch._member is None else int(batch._member) for batch, id in members}
     pairs = sorted(added_by)
     for part in batched(pairs, CHUNK):
         rows = ", ".join(f"({batch}, {id}, {added_by[batch, id]})" for batch, id in part)

@@ -59,7 +59,7 @@ class TableConsumer(Consumer):
     @property
     @override
     def warnings(self) -> Sequence[str]:
-        return [warning for each in self._subscriptions for warning in each.startup_warnings()]
+        return [warning for each in self._subscriptions for warning in each._startup_warnings()]
 
     @property
     @override

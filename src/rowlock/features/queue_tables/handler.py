@@ -28,7 +28,7 @@ class RowHandler(HandlerSpec):
 
     def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
         self.name = subscription.name
-        self.handler = lambda row, context: subscription.handler(*subscription.arguments(row, context))
+        self.handler = lambda row, context: subscription.handler(*subscription._arguments(row, context))
         self.is_async = subscription._is_async
         self.wants_context = subscription._signature.wants_context
         self.transactional = subscription.transactional
@@ -42,7 +42,7 @@ def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
     def read(payload: Any) -> Any:
         if payload is UNREADABLE:
             raise CorruptPayload("a value in the row", "doesn't fit its column's type", "fix the row, or delete it")
-        return subscription.read(payload)
+        return subscription._read(payload)
 
     return read
 
@@ -81,7 +81,7 @@ class RowRegistry:
             max_attempts=record.attempt if final else record.max_attempts,
             backoff=self.backoff,
             jitter=jitter,
-            gives_up=subscription.gives_up,
+            gives_up=subscription._gives_up,
             on_decode_error=subscription.on_decode_error,
         )
         if isinstance(end, Blocked):
@@ -128,7 +128,7 @@ def row_lease(subscription: Subscription[Any], settings: Settings, db: Database)
     if not isinstance(claim, Lease):
         return timedelta(milliseconds=settings.job.lease_ms)
     own = declared_lease(claim)
-    lease = own or settings.given_lease or DEFAULT_LEASE
+    lease = own or settings._given_lease or DEFAULT_LEASE
     if not (subscription.transactional and db.writes_alone):
         return lease
     return covering(subscription, own) if own else max(lease, subscription.timeout + LEASE_MARGIN)

@@ -154,7 +154,7 @@ class Lifecycle:
         return f"Lifecycle({self.kind!r}{''.join(parts)})"
 
     @property
-    def window(self) -> timedelta | None:
+    def _window(self) -> timedelta | None:
         """The age at which rows leave the table; None if they stay forever."""
         if self.archive is not None and self.archive.after is not None:
             return self.archive.after
@@ -163,12 +163,12 @@ class Lifecycle:
         return None if self.ttl is None else self.ttl.expire_after
 
     @property
-    def column(self) -> object:
+    def _column(self) -> object:
         """The column from which a row's age is counted: `created_at`, or that of the ttl."""
         return CREATED_AT if self.ttl is None else self.ttl.column
 
     @property
-    def only_when(self) -> Mapping[Any, object]:
+    def _only_when(self) -> Mapping[Any, object]:
         """The column values that a row must have to be deleted or archived."""
         policy = self.retention or self.ttl
         return {} if policy is None else policy.only_when
@@ -203,16 +203,16 @@ class Lifecycle:
                 if archive.after is not None
                 else None
             )
-        if self.window is None:
+        if self._window is None:
             return "the archive doesn't say when to move rows. Set the archive's `after`, or add a retention."
-        if self.retention is not None and self.window > self.retention.max_age:
+        if self.retention is not None and self._window > self.retention.max_age:
             return (
-                f"rows would move to the archive after {show(self.window)}, but the retention deletes them after "
+                f"rows would move to the archive after {show(self._window)}, but the retention deletes them after "
                 f"{show(self.retention.max_age)}. Make the archive's `after` shorter than the retention."
             )
-        if archive.keep is not None and archive.keep <= self.window:
+        if archive.keep is not None and archive.keep <= self._window:
             return (
-                f"rows move to the archive after {show(self.window)}, but the archive deletes them after "
+                f"rows move to the archive after {show(self._window)}, but the archive deletes them after "
                 f"{show(archive.keep)}. Both count from created_at, so `keep` must be longer."
             )
         return None

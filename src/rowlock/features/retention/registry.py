@@ -107,7 +107,7 @@ class Lifecycles:
             raise DeclarationError(
                 f"{what} is already declared for database {database!r}. Remove one of the declarations."
             )
-        refuse_below(table.fullname, lifecycle.window, self._floors.get(table.fullname, ()))
+        refuse_below(table.fullname, lifecycle._window, self._floors.get(table.fullname, ()))
         subject = _subject(given, table, lifecycle, database, what=what)
         if lifecycle.archive is not None:
             target = database if lifecycle.archive.database is None else lifecycle.archive.database
@@ -134,7 +134,7 @@ class Lifecycles:
         if name in self._own_tables:  # only a settings override can extend a Rowlock table's retention
             text, before = self._overrides.get(name), self._floors.get(name, [])
             windows = (
-                overridden(name, self._own_tables[name].window, text, floors)[0]
+                overridden(name, self._own_tables[name]._window, text, floors)[0]
                 for floors in (before, [*before, floor])
             )
             # The new minimum can invalidate an override. So compute the retention with and without it, and check the
@@ -144,7 +144,9 @@ class Lifecycles:
 
     def own_window(self, name: str) -> timedelta | None:
         """Return how long one of Rowlock's tables keeps its rows. None means for ever."""
-        return overridden(name, self._own_tables[name].window, self._overrides.get(name), self._floors.get(name, []))[0]
+        return overridden(name, self._own_tables[name]._window, self._overrides.get(name), self._floors.get(name, []))[
+            0
+        ]
 
     def guard(self, given: object, guard: Guard) -> None:
         """Register a callback that can veto deletions. Raises DeclarationError if the table has no lifecycle."""
@@ -180,7 +182,7 @@ class Lifecycles:
         ]
         for (database, name), subject in self._declared.items():
             tables = (table for table in consumed if (table.database, table.name) == (database, name))
-            done = [false() if table.done is None else table.done for table in tables]
+            done = [false() if table._done is None else table._done for table in tables]
             if database == db.name:
                 found.append(replace(subject, when=(*subject.when, *done)))
             archive = subject.archive
@@ -191,7 +193,7 @@ class Lifecycles:
     def check_consumed(self, table: ConsumedTable) -> str | None:
         """Return an error message if retention could delete this table's unprocessed rows, else None."""
         declared = self._declared.get((table.database, table.name))
-        if declared is None or declared.window is None or table.done is not None:
+        if declared is None or declared._window is None or table._done is not None:
             return None
         return (
             f"app.lifecycle deletes old rows of table {table.name!r}, but can't tell whether they are done. Set "
@@ -236,16 +238,16 @@ class Lifecycles:
 def _subject(
     given: object, table: Table, lifecycle: Lifecycle, database: str, *, what: str, column: str | None = None
 ) -> SweptTable:
-    if lifecycle.window is None:
+    if lifecycle._window is None:
         return SweptTable(database, table, lifecycle, tuple(table.primary_key.columns), None, None)
     return SweptTable(
         database,
         table,
         lifecycle,
         keys=keys_of(table, what=what),
-        time=time_of(given, table, column or lifecycle.column, what=what),
-        window=lifecycle.window,
-        when=conditions_of(given, table, lifecycle.only_when, what=what),
+        time=time_of(given, table, column or lifecycle._column, what=what),
+        window=lifecycle._window,
+        when=conditions_of(given, table, lifecycle._only_when, what=what),
     )
 
 

@@ -56,7 +56,7 @@ class SweepReport:
     seconds: float = 0.0
     tables: tuple[TableSweep, ...] = ()
 
-    def plus(self, other: SweepReport) -> SweepReport:
+    def _plus(self, other: SweepReport) -> SweepReport:
         """Return the sum of two reports: of two databases, or of two parts of a sweep."""
         return SweepReport(
             swept=self.swept + other.swept,

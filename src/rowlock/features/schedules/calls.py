@@ -33,7 +33,7 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
     if call is None:
         raise ArgumentError(f"{where}: `call` is a {type(given).__name__}. Pass a job, or job.prepare(…).")
     shared_connection([call], jobs, None, False, who=where)
-    for option, value in call.options.items():
+    for option, value in call._options.items():
         if option in _UNSUPPORTED and value is not None:
             raise ArgumentError(f"{where}: a scheduled call can't have `{option}`. Remove it from using(…).")
         if isinstance(value, datetime):
@@ -45,13 +45,13 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
 
 def encode_call(call: Call) -> str:
     """Return a call as ASCII JSON, because the caller's connection may use a limited character set."""
-    given = {**call.options, "key": call.request.key, "headers": json.loads(call.request.headers or "null")}
+    given = {**call._options, "key": call._request.key, "headers": json.loads(call._request.headers or "null")}
     options = {
         name: value.total_seconds() if isinstance(value, timedelta) else value
         for name, value in given.items()
         if value is not None and name not in ("connection", "detached", "schema")
     }
-    return json.dumps(msgspec.to_builtins(StoredCall(call.request.payload, options)))
+    return json.dumps(msgspec.to_builtins(StoredCall(call._request.payload, options)))
 
 
 def restore_call(job: Job[Any, Any], signature: str, text: str) -> Call:

@@ -34,7 +34,7 @@ def _columns(db: Database, definition: Definition) -> dict[str, Any]:
     if definition.declared:
         return values | {"timing_hash": definition.schedule.fingerprint, "fingerprint": "", "request": ""}
     call = definition.call()
-    return values | {"timing_hash": "", "fingerprint": call.request.fingerprint, "request": encode_call(call)}
+    return values | {"timing_hash": "", "fingerprint": call._request.fingerprint, "request": encode_call(call)}
 
 
 def _fill(conn: Connection, db: Database, definition: Definition, start: datetime, **inherited: Any) -> None:

@@ -51,21 +51,21 @@ class Cron:
             raise ArgumentError(f'cron is {shown(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".')
         self.text = text
         self._parsed = parse(text)
-        self.fields: tuple[frozenset[int], ...] = self._parsed.fields
+        self._fields: tuple[frozenset[int], ...] = self._parsed.fields
         """The values that each field matches, apart from `L` and `#`."""
-        self._minutes, self._hours = sorted(self.fields[0]), sorted(self.fields[1])
+        self._minutes, self._hours = sorted(self._fields[0]), sorted(self._fields[1])
         self._refuse_never()
         self._names_zone = timezone is not ...
         self.timezone = "UTC" if timezone is ... else timezone
         """The name of the time zone, "UTC" if none was given."""
         self._zone = None if self.timezone == "UTC" else _zone_info(timezone)
         self._follows_elapsed_time = self._zone is not None and self._parsed.has_wildcard_time
-        parsed = "\n".join(",".join(map(str, sorted(values))) for values in self.fields)
+        parsed = "\n".join(",".join(map(str, sorted(values))) for values in self._fields)
         if self._parsed.last_day or self._parsed.nth_weekdays:
             parsed += f"\n{self._parsed.last_day}\n{sorted(self._parsed.nth_weekdays)}"
         if self._zone is not None:
             parsed += f"\n{timezone}\n{self._follows_elapsed_time}"
-        self.fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
+        self._fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
         """The SHA-256 hex digest of the parsed fields and time zone. Equivalent expressions have the same digest."""
 
     def __repr__(self) -> str:
@@ -75,16 +75,16 @@ class Cron:
         return self.text if self._zone is None else f"{self.text} in {self.timezone}"
 
     def __eq__(self, other: object) -> bool:
-        return self.fingerprint == other.fingerprint if isinstance(other, Cron) else NotImplemented
+        return self._fingerprint == other._fingerprint if isinstance(other, Cron) else NotImplemented
 
     def __hash__(self) -> int:
-        return hash(self.fingerprint)
+        return hash(self._fingerprint)
 
     def describe(self) -> str:
         """Return an English description, for example "at 09:00 on Monday to Friday (UTC)"."""
         return describe(self._parsed, self.timezone)
 
-    def with_default_zone(self, timezone: str) -> Cron:
+    def _with_default_zone(self, timezone: str) -> Cron:
         """Return the expression in `timezone`, unless it names a zone. Raises `ArgumentError` for an unknown one."""
         return self if self._names_zone or timezone == "UTC" else Cron(self.text, timezone)
 
@@ -207,7 +207,7 @@ class Cron:
                 yield day
             if day == last:  # stepping past date.min or date.max would overflow
                 return
-            if day.month in self.fields[3]:
+            if day.month in self._fields[3]:
                 day += _DAY if forwards else -_DAY
             elif (day.year, day.month) == (last.year, last.month):
                 return
@@ -217,7 +217,7 @@ class Cron:
                 day = day.replace(day=1) - _DAY
 
     def _on(self, day: date) -> bool:
-        _, _, days, months, weekdays = self.fields
+        _, _, days, months, weekdays = self._fields
         if day.month not in months:
             return False
         weekday, nth_weekdays = day.isoweekday() % 7, self._parsed.nth_weekdays
@@ -233,7 +233,7 @@ class Cron:
 
     def _refuse_never(self) -> None:
         """Reject dates that never occur, such as 31 February. With a day of the week, there is always a match."""
-        _, _, days, months, weekdays = self.fields
+        _, _, days, months, weekdays = self._fields
         longest = max(monthrange(_LEAP_YEAR, month)[1] for month in months)
         if len(weekdays) == FIELDS[4].size and not self._parsed.last_day and min(days) > longest:
             raise ArgumentError(

@@ -71,7 +71,7 @@ class DeclaredSchedules:
                 what = "the name" if each == name else f"the alias {shown(each)}"
                 raise DeclarationError(f"{where}: {what} is taken by {other.where}. Rename one of them.")
         call = checked_call(given, self._jobs(), where=where)
-        if call.options.get("schema") is not None:
+        if call._options.get("schema") is not None:
             raise DeclarationError(
                 f"{where}: declared schedules run in the main schema. For a tenant's schema, use app.schedules.put."
             )
@@ -82,8 +82,8 @@ class DeclaredSchedules:
             )
         definition = Definition(names, call.job, schedule_of(when, options, where=where), lambda: call, where)
         self._named |= dict.fromkeys(names, definition)
-        if call.request.queue != call.job.queue:
-            self.queues.add(call.request.queue)
+        if call._request.queue != call.job.queue:
+            self.queues.add(call._request.queue)
 
     def set_call(self, job: Job[Any, Any], call: Callable[[], Call]) -> None:
         """Make the job's own schedule enqueue `call()` instead of `job.prepare()`."""

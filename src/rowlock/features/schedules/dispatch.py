@@ -155,8 +155,8 @@ class Dispatcher:
                 paused = any(each.paused_at for each in group)
             planned = Plan([], row.cursor_at, None, 0) if paused else _cached_plan(schedule, row, now, plans)
             skips_overlap = schedule.overlap == "skip"
-            if skips_overlap or call.request.key is not None:
-                planned = without_expired(planned, call.request, now)
+            if skips_overlap or call._request.key is not None:
+                planned = without_expired(planned, call._request, now)
             due[row.id] = _Due(row, ids, call, planned, skips_overlap)
             if (jobs := jobs + len(planned.times)) >= MAX_JOBS:
                 return list(due.values()), unresolved, locked

@@ -30,7 +30,7 @@ class Every:
     def __init__(self, interval: Duration) -> None:
         span = check_span(interval, what="Every: interval", low=timedelta(seconds=1), high=timedelta(days=366))
         self.interval: timedelta = whole_ms(span) * MILLISECOND
-        self.fingerprint: str = f"every {whole_ms(span)} ms"
+        self._fingerprint: str = f"every {whole_ms(span)} ms"
         """A string that is the same for equal intervals."""
         self._origin = EPOCH
 
@@ -54,7 +54,7 @@ class Every:
                 return f"every {unit if seconds == size else counted(int(seconds // size), unit)}"
         return f"every {seconds} seconds"
 
-    def counted_from(self, origin: datetime) -> Every:
+    def _counted_from(self, origin: datetime) -> Every:
         """Return the interval as a schedule with `start_at=origin` counts it. `origin` is in UTC."""
         every = Every(self.interval)
         every._origin = origin

@@ -149,7 +149,7 @@ def _describe(
             state = state if next_at else ScheduleState.ENDED
         arguments, paused = None, next((each for each in rows if each.paused_at), None)
         with suppress(DecodeError, RecursionError):
-            arguments = own.call().request.payload if own else decode_call(rows[0].request).payload
+            arguments = own.call()._request.payload if own else decode_call(rows[0].request).payload
         return ScheduleInfo(
             name=own.name if own else name,
             database=db.name,
@@ -224,7 +224,7 @@ def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple
 
 
 def _is_same_call(one: Definition, other: Definition) -> bool:
-    first, second = one.call().request, other.call().request
+    first, second = one.call()._request, other.call()._request
     return (first.payload, first.queue, first.headers) == (second.payload, second.queue, second.headers)
 
 

@@ -375,8 +375,8 @@ class Schedules:
                     f'Schedule {name!r} has overlap="skip", and its last run (job {row.last_id}) is still pending or '
                     "running. Wait for it, or cancel it."
                 )
-            call = replace(call, request=events.enqueuing(call))
-            insertion = Insertion(db, call.job._insert_policy, [call.request])
+            call = replace(call, _request=events.enqueuing(call))
+            insertion = Insertion(db, call.job._insert_policy, [call._request])
             insertion.join(conn)
             [job] = insertion.results()
             last = {"last_run_at": now, "max_job_id": job.id, "recent_ids": row.recent_with([job.id])}
@@ -386,8 +386,8 @@ class Schedules:
 
         def operation() -> Operation[int]:
             call, job = yield from atomically(db, enqueue)
-            events.enqueued(self._app._meter, call.job.name, db.name, [call.request], [job])
-            db.wakeups.enqueued([call.request], [job])
+            events.enqueued(self._app._meter, call.job.name, db.name, [call._request], [job])
+            db.wakeups.enqueued([call._request], [job])
             return job.id
 
         return Write(self._app._binding, db, operation() if own else with_schemas(db, operation()), detached)

@@ -63,7 +63,7 @@ class Schedule:
     @property
     def fingerprint(self) -> str:
         """A digest of the times. Their order and spelling, and the options, don't affect it."""
-        times = "\n".join(sorted({each.fingerprint for each in self.triggers})) + self._bounds_text()
+        times = "\n".join(sorted({each._fingerprint for each in self.triggers})) + self._bounds_text()
         return sha256(times.encode()).hexdigest()
 
     def describe(self) -> str:
@@ -76,7 +76,7 @@ class Schedule:
 
     def with_default_zone(self, timezone: str) -> Schedule:
         """Return the schedule with `timezone` in each cron expression that names no time zone."""
-        triggers = (each.with_default_zone(timezone) if isinstance(each, Cron) else each for each in self.triggers)
+        triggers = (each._with_default_zone(timezone) if isinstance(each, Cron) else each for each in self.triggers)
         return replace(self, triggers=tuple(triggers))
 
     def narrow(self, after: datetime, until: datetime) -> tuple[datetime, datetime]:
@@ -153,7 +153,7 @@ def schedule_of(when: Any, options: Mapping[str, Any], *, where: str) -> Schedul
         raise DeclarationError(f"{where}: end_at ({end_at}) is before start_at ({start_at}). Set a later end_at.")
     triggers = (_trigger(each, where) for each in items)
     schedule = Schedule(
-        tuple(each.counted_from(start_at or EPOCH) if isinstance(each, Every) else each for each in triggers),
+        tuple(each._counted_from(start_at or EPOCH) if isinstance(each, Every) else each for each in triggers),
         given.get("catch_up"),
         check_span(given.get("catch_up_max", CATCH_UP_MAX), what=f"{where}: catch_up_max", low=MINUTE, high=_LONGEST),
         given.get("overlap", "allow"),

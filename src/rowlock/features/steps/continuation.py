@@ -41,9 +41,9 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
         call = job.prepare(*args, **kwargs)
     except RowlockError as error:
         raise StepError(f"The job can't continue as new with these arguments: {error}") from None
-    if call.placeholder is not None:
+    if call._placeholder is not None:
         raise StepError(f"The job can't continue as new, because {job._parameters.late!r} is missing. Pass it, too.")
-    request = call.request
+    request = call._request
     number, headers = _following({**headers_of(record.headers), CONTINUED_HEADER: "1"})
     columns: dict[str, str | int | None] = {
         "payload": request.payload,

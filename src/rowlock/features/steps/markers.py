@@ -75,13 +75,13 @@ class Marking:
             children.check(self._app, self._journal.db, [call])
         except RowlockError as error:
             raise StepError(f"Compensation {self._name!r} can't be added. {error}") from None
-        if call.request.expires is not None:
+        if call._request.expires is not None:
             raise StepError(f"Compensation {self._name!r} can't expire. Remove `expires` from it, and from its job.")
-        if record.key is not None and call.request.key == record.key and record.job in call.job._names:
+        if record.key is not None and call._request.key == record.key and record.job in call.job._names:
             raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
 
     def _check_same(self, stored: StoredCall, call: Call) -> None:
-        arguments = [msgspec.json.decode(each.request.payload) for each in (stored, call)]
+        arguments = [msgspec.json.decode(each._request.payload) for each in (stored, call)]
         if stored.name not in call.job._names or arguments[0] != arguments[1]:
             raise StepError(
                 f"An earlier run has added compensation {self._name!r} with another call. Drop that one first, or put "

@@ -559,7 +559,7 @@ class StepRunner:
         for step in self._last_rows(value, error):
             yield from journal.save(step)
         if journal.leaving is None and isinstance(error, Exception) and self._is_final(error):
-            is_decision = isinstance(error, Dead) or (isinstance(error, StepFailed) and error.is_decision)
+            is_decision = isinstance(error, Dead) or (isinstance(error, StepFailed) and error._is_decision)
             yield from journal.reopen(_failed_steps(raised), is_decision=is_decision)
 
     def _last_rows(self, value: Any, error: BaseException | None) -> list[Checkpoint]:
@@ -583,7 +583,7 @@ class StepRunner:
             if is_outcome(error):
                 return error
         elif isinstance(error, StepFailed):
-            if error.is_decision:
+            if error._is_decision:
                 self._running.report(Fact.DECIDED)
             elif any(each.error is error and each.cause for each in journal.failures):
                 log.warning(

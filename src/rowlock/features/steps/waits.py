@@ -171,7 +171,7 @@ class Waiting:
         first = next(each for each in results if isinstance(each, JobFailed))
         why = f"{len(value.failed):,} of {len(results):,} children didn't succeed: {first}"
         error = StepFailed(f"step {step.name!r} failed: {why}", step.name, first.error_class)
-        error.is_decision = any(each.category in DECISIONS for each in value.failed.values())
+        error._is_decision = any(each.category in DECISIONS for each in value.failed.values())
         if is_new:
             caught = step._replace(status=StepStatus.FAILED, value=value.encode())
             journal.failures.append(Failure(error, caught, step._replace(status=StepStatus.AGAIN)))
@@ -215,9 +215,9 @@ class Waiting:
         children.check(self._app, self._db, calls)
         now = self._db.clock.host_now()
         for call in calls:
-            call.request.check_expiry(call.job.name, now)
+            call._request.check_expiry(call.job.name, now)
             kept = call.job._kept_result
-            if call.request.key is not None and kept is not None and kept.keep_ms < call.job._insert_policy.dedupe_ms:
+            if call._request.key is not None and kept is not None and kept.keep_ms < call.job._insert_policy.dedupe_ms:
                 raise ArgumentError(
                     f"The key of child {call.job.name!r} could match an earlier job whose result is gone. Make "
                     "keep_result at least as long as dedupe_for."

@@ -62,7 +62,7 @@ class Parameters(WireType[Arguments]):
         late_class = _late_class(parameters)
         self.late = None if late_class is None else _annotated_as(late_class, parameters, where)
         """The name of the parameter that gets a `LateArgument`."""
-        self.placeholder = None if late_class is None else late_class._placeholder()  # noqa: SLF001
+        self.placeholder = None if late_class is None else late_class._placeholder()
         """The stand-in value for the `late` parameter, used when `prepare` is called without it."""
         stored = [each for each in parameters if each.name != self.context]
         name = None if self.context else next((each.name for each in stored if each.name in ("ctx", "context")), None)

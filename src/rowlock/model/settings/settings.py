@@ -40,7 +40,7 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     schema: _SchemaName | None = None
     """The schema (on MySQL and MariaDB, the database) of Rowlock's tables. None uses the connection's default."""
     schemas: tuple[_SchemaName, ...] | None = None
-    """More schemas, each with its own copy of Rowlock's tables: one for each tenant or partition."""
+    """More schemas, each with its own copy of Rowlock's tables: one for each tenant or partition. Provisional."""
     auto_migrate: bool = True
     """Whether a starting worker creates and upgrades Rowlock's tables."""
     pooler: Literal["transaction"] | None = None
@@ -56,7 +56,7 @@ class RuntimeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     mode: Mode | None = None
     schemas: tuple[_SchemaName, ...] | None = None
-    """The subset of `database.<name>.schemas` that workers serve. None means all."""
+    """The subset of `database.<name>.schemas` that workers serve. None means all. Provisional."""
     shutdown_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 30_000
     """How long attempts and requests may take to finish at a shutdown."""
 
@@ -146,11 +146,11 @@ class _Sections(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Settings(_Sections, frozen=True, kw_only=True):
-    """The settings of a deployment, including defaults."""
+    """The settings of a deployment, including defaults. Each is an attribute, as in `settings.job.poll_ms`."""
 
     origin: str = "settings"
     """The path of the settings file, or "settings" if the settings were passed in code."""
-    paths: frozenset[str] = frozenset()
+    _paths: frozenset[str] = frozenset()
     """The dotted paths of all settings that were set explicitly."""
 
     @classmethod
@@ -176,75 +176,75 @@ class Settings(_Sections, frozen=True, kw_only=True):
             f"settings must be a mapping or the path of a JSON or TOML file, not {type(source).__name__}."
         )
 
-    def with_errors(self, errors: str | None) -> Settings:
+    def _with_errors(self, errors: str | None) -> Settings:
         """Return a copy with `job.errors` taken from `App(errors=…)`. Raises `SettingsError`."""
         if errors is None:
             return self
-        if self.given("job.errors"):
+        if self._given("job.errors"):
             raise SettingsError(
                 f"{self.origin}: job.errors is set both here and as App(errors=…). Set it in one place."
             )
         job = _read({"job": {"errors": errors}}, "App(errors=…)").job
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, errors=job.errors))
 
-    def with_strict(self) -> Settings:
+    def _with_strict(self) -> Settings:
         """Return a copy with `job.strict` set. Raises `SettingsError` if the settings turn it off."""
-        if self.given("job.strict") and not self.job.strict:
+        if self._given("job.strict") and not self.job.strict:
             raise SettingsError(f"{self.origin}: job.strict is false, but App has strict=True. Set it in one place.")
-        unknown_ms = self.job.unknown_ms if self.given("job.unknown_ms") else 0
+        unknown_ms = self.job.unknown_ms if self._given("job.unknown_ms") else 0
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, strict=True, unknown_ms=unknown_ms))
 
-    def with_workers(self, slots: int, queues: Mapping[str, int]) -> Settings:
+    def _with_workers(self, slots: int, queues: Mapping[str, int]) -> Settings:
         """Return the settings with another `job.workers` and `job.queues`."""
         job = msgspec.structs.replace(self.job, workers=slots, queues=queues)
-        return msgspec.structs.replace(self, job=job, paths=self.paths | {"job.workers"})
+        return msgspec.structs.replace(self, job=job, _paths=self._paths | {"job.workers"})
 
-    def with_job_defaults(self, defaults: Mapping[str, int]) -> Settings:
+    def _with_job_defaults(self, defaults: Mapping[str, int]) -> Settings:
         """Return the settings with other `defaults` in the section `job`, or the same object if nothing changes."""
         changes = {
             name: value
             for name, value in defaults.items()
-            if value != getattr(self.job, name) and not self.given(f"job.{name}")
+            if value != getattr(self.job, name) and not self._given(f"job.{name}")
         }
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, **changes)) if changes else self
 
-    def with_served_schemas(self, schemas: Iterable[str]) -> Settings:
+    def _with_served_schemas(self, schemas: Iterable[str]) -> Settings:
         """Return the settings with `schemas` as `runtime.schemas`."""
         return msgspec.structs.replace(self, runtime=msgspec.structs.replace(self.runtime, schemas=tuple(schemas)))
 
-    def tenants(self, database: str) -> tuple[str, ...]:
+    def _tenants(self, database: str) -> tuple[str, ...]:
         """Return the tenant schemas of `database`: its `schemas` setting, without duplicates and the main `schema`."""
         entry = self.database.get(database) or DatabaseSettings()
         return tuple(each for each in dict.fromkeys(entry.schemas or ()) if each != entry.schema)
 
-    def serves(self, tenant: str | None) -> bool:
+    def _serves(self, tenant: str | None) -> bool:
         """Return whether workers serve the schema `tenant`. None means the main schema, which is always served."""
         return tenant is None or self.runtime.schemas is None or tenant in self.runtime.schemas
 
-    def workers_for(self, queue: str) -> int:
+    def _workers_for(self, queue: str) -> int:
         """Return the concurrency of `queue`, per process."""
         return self.job.queues.get(queue, self.job.workers)
 
-    def given(self, path: str) -> bool:
+    def _given(self, path: str) -> bool:
         """Return whether the setting at `path`, such as `job.queues.billing`, was set explicitly."""
-        return path in self.paths
+        return path in self._paths
 
     @property
-    def given_lease(self) -> timedelta | None:
+    def _given_lease(self) -> timedelta | None:
         """`job.lease_ms` if it was set explicitly, else None."""
-        return timedelta(milliseconds=self.job.lease_ms) if self.given("job.lease_ms") else None
+        return timedelta(milliseconds=self.job.lease_ms) if self._given("job.lease_ms") else None
 
     @property
-    def file(self) -> str | None:
+    def _file(self) -> str | None:
         """The path of the file that the settings came from, or None."""
         return None if self.origin == "settings" else self.origin
 
     @staticmethod
-    def bounds() -> dict[str, IntType | LiteralType]:
+    def _bounds() -> dict[str, IntType | LiteralType]:
         """Return the bounds of each setting, by its path. `*` in a path stands for a user-defined name."""
         return dict(bounds_of(_Sections))
 
-    def as_effective(self) -> dict[str, Any]:
+    def _as_effective(self) -> dict[str, Any]:
         """Return the settings with their defaults, as the file's JSON would have them, with secrets hidden.
 
         A setting without a value and a default (for example `pool`) is left out, since null isn't allowed.
@@ -255,7 +255,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         return shown
 
     def __repr__(self) -> str:
-        return f"Settings({self.as_effective()!r})"
+        return f"Settings({self._as_effective()!r})"
 
 
 def _plain(value: object) -> Any:
@@ -298,8 +298,8 @@ def _read(source: object, origin: str) -> Settings:
         Node(settings.web.path, "web.path", origin).refuse('a path such as "/rowlock"')
     if "health" in paths and settings.health.port is None:
         raise SettingsError(f"{origin}: health.port is missing. Add a port, or remove the `health` section.")
-    settings = msgspec.structs.replace(settings, origin=origin, paths=paths)
-    return settings.with_strict() if job.strict else settings
+    settings = msgspec.structs.replace(settings, origin=origin, _paths=paths)
+    return settings._with_strict() if job.strict else settings
 
 
 def _paths(source: object, above: str = "") -> Iterator[str]:

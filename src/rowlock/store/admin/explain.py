@@ -1,4 +1,4 @@
-"""Explain why a job isn't running, or how it ended. This changes nothing."""
+"""Explain why a job isn't running, or how it ended. Provisional. This changes nothing."""
 
 from __future__ import annotations
 

@@ -144,8 +144,8 @@ def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
 
 def of_call(databases: Mapping[str, Database], call: Call) -> Database:
     """Return the database and schema that a call goes to. Raises WrongDatabase for a schema that isn't listed."""
-    name, batch = call.job.database, call.request.batch
-    if (schema := call.options.get("schema")) is not None:
+    name, batch = call.job.database, call._request.batch
+    if (schema := call._options.get("schema")) is not None:
         return _in_schema(databases, name, schema)
     if batch is not None and (db := databases.get(batch.database)) is not None and db.declared_name == name:
         return db
@@ -168,7 +168,7 @@ def _with_tenants(declared: Sequence[Database], settings: Settings) -> dict[str,
     databases = {db.name: db for db in declared}
     for db in declared:
         where = f"{settings.origin}: database.{db.name}.schemas"
-        for schema in settings.tenants(db.name):
+        for schema in settings._tenants(db.name):
             if not db.dialect.catalog.has_schemas:
                 raise SettingsError(f"{where} is set, but {db.dialect.label} has no schemas. Remove the setting.")
             if schema in databases:

@@ -157,7 +157,7 @@ class Events:
 
     def enqueuing(self, call: Call) -> EnqueueRequest:
         """Run the `before_enqueue` hooks, and return the request with their headers. `call` isn't modified."""
-        request = call.request
+        request = call._request
         for hook in self.hooks.before_enqueue:
             headers = dict(headers_of(request.headers))
             try:

@@ -53,7 +53,7 @@ class AdvisoryLock:
     """
 
     template: str
-    fields: tuple[str, ...]
+    _fields: tuple[str, ...]
     """The distinct column names in the template, in order."""
     _literals: tuple[str, ...]
     _names: tuple[str, ...]
@@ -61,21 +61,21 @@ class AdvisoryLock:
     def __init__(self, template: str) -> None:
         literals, names = _parse(template)
         object.__setattr__(self, "template", template)
-        object.__setattr__(self, "fields", tuple(dict.fromkeys(names)))
+        object.__setattr__(self, "_fields", tuple(dict.fromkeys(names)))
         object.__setattr__(self, "_literals", literals)
         object.__setattr__(self, "_names", names)
 
     def __repr__(self) -> str:
         return f"AdvisoryLock({self.template!r})"
 
-    def render(self, values: Sequence[object]) -> str | None:
+    def _render(self, values: Sequence[object]) -> str | None:
         """Return the key of a row whose columns `fields` have these values; None if one of them is NULL.
 
         Equal values always share a key, whatever their time zone or the zeros after their decimal point.
         """
         if any(value is None for value in values):
             return None
-        by_name = dict(zip(self.fields, map(_text, values), strict=True))
+        by_name = dict(zip(self._fields, map(_text, values), strict=True))
         texts = [by_name[name] for name in self._names]
         return "".join(literal + text for literal, text in zip(self._literals, [*texts, ""], strict=True))
 

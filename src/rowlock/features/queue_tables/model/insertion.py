@@ -30,15 +30,15 @@ def insertion(
     `encode` is None if the handler takes no payload. `what` begins each message.
     """
     row: dict[Column[Any], Any] = {}
-    if (attempt := table.roles.get("attempt")) is not None:
+    if (attempt := table._roles.get("attempt")) is not None:
         row[attempt] = table.attempt_from
-    if table.status is not None:
-        row[table.roles["status"]] = table.status.waiting
+    if table._status is not None:
+        row[table._roles["status"]] = table._status.waiting
     if group is not None:
-        row[table.roles["group"]] = group
+        row[table._roles["group"]] = group
     if encode is not None:
         try:
-            row[table.roles["payload"]] = _as_column_takes(encode(value), table.roles["payload"])
+            row[table._roles["payload"]] = _as_column_takes(encode(value), table._roles["payload"])
         except EncodeError as error:
             error.args = (f"{what}: {error}",)
             raise
@@ -65,7 +65,7 @@ def check_connection(connection: object, *, is_async: bool, what: str) -> None:
 
 def new_id(table: QueueTable, result: Any) -> Any:
     """Return the inserted row's id, or None if the id column isn't the `Table`'s primary key."""
-    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table.roles["id"])
+    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table._roles["id"])
 
 
 def _as_column_takes(payload: str | bytes, column: Column[Any]) -> object:

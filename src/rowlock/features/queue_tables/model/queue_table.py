@@ -64,16 +64,16 @@ class QueueTable:
         claim: Form | None = None,
         attempt_from: Literal[0, 1] = 1,
     ) -> None:
-        self.site: Site = site_of(caller())
+        self._site: Site = site_of(caller())
         """The source location of this declaration."""
         self.table: Table[Any] = table_of(
-            table, what=f"QueueTable ({self.site})", shared_table_hint=", and tell the rows apart by a group column"
+            table, what=f"QueueTable ({self._site})", shared_table_hint=", and tell the rows apart by a group column"
         )
         self.model: type | None = table if isinstance(table, type) else None
         """The mapped class, if one was given."""
         self.name = f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
         """The table's name, with its schema if it is declared with one."""
-        what = f"QueueTable of {self.name!r} ({self.site})"
+        what = f"QueueTable of {self.name!r} ({self._site})"
         if self.table.name.lower().startswith(_OWN):
             raise DeclarationError(
                 f"{what}: tables named {_OWN}… are Rowlock's own. Use one of your application's tables."
@@ -106,35 +106,35 @@ class QueueTable:
             what=what,
         )
         check_lease_columns(self.claim, roles, what=what)
-        self.roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
+        self._roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
         """The columns by role. Unused roles are absent."""
-        self.status: StatusValues | None = read_status(status_words, roles.get("status"), self.claim, what=what)
+        self._status: StatusValues | None = read_status(status_words, roles.get("status"), self.claim, what=what)
         """The values of the `status` column, or None without one."""
-        fields = self.claim.fields if isinstance(self.claim, AdvisoryLock) else ()
-        self.key_columns: tuple[Column[Any], ...] = tuple(
+        fields = self.claim._fields if isinstance(self.claim, AdvisoryLock) else ()
+        self._key_columns: tuple[Column[Any], ...] = tuple(
             column_of(table, self.table, name, what=f"{what}: {self.claim!r}") for name in fields
         )
         """The columns in the template of an AdvisoryLock, in the order of its `fields`."""
 
-    def unfinished(self, rows: FromClause) -> list[ColumnElement[bool]]:
+    def _unfinished(self, rows: FromClause) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that are neither done nor dead. `rows` is the table, or an alias of it."""
         found: list[ColumnElement[bool]] = []
-        if (processed := self.roles.get("processed_at")) is not None:
+        if (processed := self._roles.get("processed_at")) is not None:
             found.append(rows.c[processed.key].is_(None))
-        if self.status is not None:
-            column = rows.c[self.roles["status"].key]
-            words = dict.fromkeys((self.status.waiting, self.status.running))
+        if self._status is not None:
+            column = rows.c[self._roles["status"].key]
+            words = dict.fromkeys((self._status.waiting, self._status.running))
             found.append(sa.or_(*(column == word for word in words)))
         return found
 
     @property
-    def done(self) -> ColumnElement[bool] | None:
+    def _done(self) -> ColumnElement[bool] | None:
         """The condition for finished rows, not bound to a `Table` object. None if Rowlock deletes them."""
-        column = self.roles.get("processed_at") if self.status is None else self.roles["status"]
+        column = self._roles.get("processed_at") if self._status is None else self._roles["status"]
         if column is None:
             return None
         named: ColumnElement[Any] = sa.column(column.name, column.type)
-        return named.is_not(None) if self.status is None else named == self.status.done
+        return named.is_not(None) if self._status is None else named == self._status.done
 
     def __repr__(self) -> str:
-        return f"<QueueTable {self.name!r} ({PurePath(self.site.file).name}:{self.site.line})>"
+        return f"<QueueTable {self.name!r} ({PurePath(self._site.file).name}:{self._site.line})>"

@@ -41,7 +41,7 @@ def decide_row(
         token,
         State.PENDING,
         "failed",
-        delay_ms=backoff.delay_ms(attempt, jitter),
+        delay_ms=backoff._delay_ms(attempt, jitter),
         category=ErrorCategory.FAILED,
         summary=settlement.summary,
     )

@@ -75,7 +75,7 @@ class Subscription(Generic[H]):
     overrun: timedelta | None
     database: str
     _is_async: bool
-    takes_row: bool
+    _takes_row: bool
     """Whether the handler takes the row itself, because the table has no payload."""
     _signature: Signature
     _codec: Codec | None
@@ -99,13 +99,13 @@ class Subscription(Generic[H]):
         return f"subscription {self.name!r} ({self._site})"
 
     @property
-    def gives_up(self) -> bool:
+    def _gives_up(self) -> bool:
         """Whether a row can be given up: moved to the dead letter, or marked as dead."""
-        return self.dead_letter is not None or self.table.status is not None
+        return self.dead_letter is not None or self.table._status is not None
 
-    def startup_warnings(self) -> Iterator[str]:
+    def _startup_warnings(self) -> Iterator[str]:
         """Yield startup warnings if missing columns let rows be retried forever."""
-        counts, waits = "attempt" in self.table.roles, "run_at" in self.table.roles
+        counts, waits = "attempt" in self.table._roles, "run_at" in self.table._roles
         if self.max_attempts is not None and self.max_attempts > 1 and not counts:
             yield (
                 f"subscription {self.name!r}: max_attempts={self.max_attempts} has no effect on rows that fail, "
@@ -118,11 +118,11 @@ class Subscription(Generic[H]):
                 "retried forever, and a restart skips its back-off. Set attempt= and run_at= in the QueueTable."
             )
 
-    def arguments(self, input: object, context: object) -> tuple[object, ...]:
+    def _arguments(self, input: object, context: object) -> tuple[object, ...]:
         """Return `input` and `context` in the handler's order. For a batch, `input` is a list."""
         return self._signature.arguments(input, context)
 
-    def read(self, raw: object) -> Any:
+    def _read(self, raw: object) -> Any:
         """Return one row's input, from the stored payload or from the row as a dict of its columns.
 
         Return None if the handler takes no input. Raises `CorruptPayload`, which the worker handles according to
@@ -175,7 +175,7 @@ class Subscription(Generic[H]):
 
 def slots_of_subscription(settings: Settings, subscription: Subscription[Any]) -> int:
     """Return the subscription's concurrency per process."""
-    return subscription.workers or settings.workers_for(subscription.name)
+    return subscription.workers or settings._workers_for(subscription.name)
 
 
 def subscription(
@@ -211,7 +211,7 @@ def subscription(
     return Subscription(
         table=table,
         handler=handler,
-        name=table.name if group is None else f"{table.name}/{text_of(group, table.roles['group'])}",
+        name=table.name if group is None else f"{table.name}/{text_of(group, table._roles['group'])}",
         _site=site,
         group=group,
         workers=given.read("workers", check_int, None, low=1, high=WORKERS_MAX),
@@ -227,7 +227,7 @@ def subscription(
         overrun=given.read("overrun", check_span, None, low=MILLISECOND, high=LEASE_MAX),
         database=database_name(database if given.get("database") is None else options["database"], who=where),
         _is_async=signature.is_async,
-        takes_row=codec is not None and "payload" not in table.roles,
+        _takes_row=codec is not None and "payload" not in table._roles,
         _signature=signature,
         _codec=codec,
         _on_insert=on_insert,

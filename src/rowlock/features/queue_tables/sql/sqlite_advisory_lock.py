@@ -83,7 +83,7 @@ class ProcessLockedRows:
         claim = self.queue.claim
         if not isinstance(claim, AdvisoryLock) or candidate.mutex_keys[0] is None:
             return True
-        return self._keys.is_free(claim.render(candidate.mutex_keys[0]))
+        return self._keys.is_free(claim._render(candidate.mutex_keys[0]))
 
     def settle(
         self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False
@@ -125,4 +125,4 @@ def key_of(queue: TableQueue, row: Any) -> str | None:
     if not isinstance(queue.claim, AdvisoryLock) or isinstance(row, candidates.Unreadable):
         return None
     values = queue.values_of(row)[0]
-    return None if values is None else queue.claim.render(values)
+    return None if values is None else queue.claim._render(values)

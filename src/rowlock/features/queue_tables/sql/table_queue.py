@@ -54,7 +54,7 @@ class TableQueue:
         self.claim = subscription.table.claim
         self.timing = timing
         self.fifo = subscription.fifo
-        self._roles = subscription.table.roles
+        self._roles = subscription.table._roles
         self._db = db
         self._held: Collection[str] = ()
         self._in_work: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
@@ -127,7 +127,7 @@ class TableQueue:
     @cached_property
     def open(self) -> tuple[ColumnElement[bool], ...]:
         """The conditions for this subscription's rows that are neither done nor dead."""
-        return (*self.mine, *self.description.unfinished(self.table))
+        return (*self.mine, *self.description._unfinished(self.table))
 
     def _has_passed(self, db: SqlContext, role: str) -> list[ColumnElement[bool]]:
         """Return the condition that the time in this role's column has passed, if there is such a column."""
@@ -198,7 +198,7 @@ class TableQueue:
     def due_index(self) -> DueIndex:
         """The `DueIndex` that finds this table's due rows. In a FIFO, `run_at` doesn't affect the order."""
         equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
-        if (words := self.description.status) is not None and words.waiting == words.running:
+        if (words := self.description._status) is not None and words.waiting == words.running:
             equal.append(self.column("status"))
         return DueIndex(
             self.id,
@@ -227,7 +227,7 @@ class TableQueue:
         payload = self.column("payload")
         if payload is not None:
             selected.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
-        elif self.subscription.takes_row:
+        elif self.subscription._takes_row:
             selected += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
         return (self.id.label("rl_id"), *selected)
 
@@ -242,7 +242,7 @@ class TableQueue:
         payload = self.column("payload")
         if payload is not None:
             return _decoded_payload(conn, payload, row.rl_payload)
-        if not self.subscription.takes_row:
+        if not self.subscription._takes_row:
             return None
         first = len(self.columns) - len(self.table.c)
         return dict(zip((column.name for column in self.table.c), row[first:], strict=True))
@@ -257,7 +257,7 @@ class TableQueue:
         """
         mutex_keys: list[tuple[Column[Any], ...]] = []
         if isinstance(self.claim, AdvisoryLock):
-            mutex_keys.append(self.description.key_columns)
+            mutex_keys.append(self.description._key_columns)
         partition, group = self.column("partition"), self.column("group")
         if partition is not None:
             mutex_keys.append((partition,))
