@@ -326,5 +326,5 @@ def _error_of(step: Checkpoint) -> StepFailed:
     kind = SignalTimeout if step.kind is StepKind.SIGNAL else StepFailed
     failure = msgspec.json.decode(step.value, type=StepFailure)
     error = kind(f"step {step.name!r} failed: {failure.message}", step.name, failure.error_class)
-    error._is_decision |= failure._is_decision
+    error._is_decision |= failure.is_decision
     return error
