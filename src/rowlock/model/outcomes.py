@@ -82,7 +82,8 @@ class Retried(Drop):
 
     def __init__(self, error: BaseException | None, retry: tuple[str, str] | None) -> None:
         super().__init__()
-        self.error, self.retry = error, retry
+        self.error = error
+        self.retry = retry
 
 
 class Discarded(Drop):
