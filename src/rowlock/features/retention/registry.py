@@ -144,9 +144,8 @@ class Lifecycles:
 
     def own_window(self, name: str) -> timedelta | None:
         """Return how long one of Rowlock's tables keeps its rows. None means for ever."""
-        return overridden(name, self._own_tables[name]._window, self._overrides.get(name), self._floors.get(name, []))[
-            0
-        ]
+        window = self._own_tables[name]._window
+        return overridden(name, window, self._overrides.get(name), self._floors.get(name, []))[0]
 
     def guard(self, given: object, guard: Guard) -> None:
         """Register a callback that can veto deletions. Raises DeclarationError if the table has no lifecycle."""
@@ -182,7 +181,7 @@ class Lifecycles:
         ]
         for (database, name), subject in self._declared.items():
             tables = (table for table in consumed if (table.database, table.name) == (database, name))
-            done = [false() if table._done is None else table._done for table in tables]
+            done = [false() if table.done is None else table.done for table in tables]
             if database == db.name:
                 found.append(replace(subject, when=(*subject.when, *done)))
             archive = subject.archive
@@ -193,7 +192,7 @@ class Lifecycles:
     def check_consumed(self, table: ConsumedTable) -> str | None:
         """Return an error message if retention could delete this table's unprocessed rows, else None."""
         declared = self._declared.get((table.database, table.name))
-        if declared is None or declared._window is None or table._done is not None:
+        if declared is None or declared.window is None or table.done is not None:
             return None
         return (
             f"app.lifecycle deletes old rows of table {table.name!r}, but can't tell whether they are done. Set "

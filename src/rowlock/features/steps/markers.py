@@ -81,7 +81,7 @@ class Marking:
             raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
 
     def _check_same(self, stored: StoredCall, call: Call) -> None:
-        arguments = [msgspec.json.decode(each._request.payload) for each in (stored, call)]
+        arguments = [msgspec.json.decode(each.payload) for each in (stored.request, call._request)]
         if stored.name not in call.job._names or arguments[0] != arguments[1]:
             raise StepError(
                 f"An earlier run has added compensation {self._name!r} with another call. Drop that one first, or put "

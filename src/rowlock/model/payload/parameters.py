@@ -261,7 +261,7 @@ class Parameters(WireType[Arguments]):
                 raise TypeMismatch("is missing").under(self._missing(raw))
             if unknown := len(raw.keys() - shapes.keys()):  # names may be sensitive, so only their number is shown
                 raise TypeMismatch(f"the job has no parameter for {counted(unknown, 'stored value')}")
-            if self._var_kwargs and type(raw.get(self._var_kwargs)) is dict:
+            if self._var_kwargs and type(cast("Arguments", raw).get(self._var_kwargs)) is dict:
                 raw = self._with_promoted_keywords(raw, self._var_kwargs)
         arguments: Arguments = {}
         name = ""
