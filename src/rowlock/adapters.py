@@ -151,7 +151,7 @@ def hosting(app: App) -> Generator[None]:
         StartRefused: The declarations or the settings don't allow a start.
     """
     with app._hosted():  # noqa: SLF001
-        app.validate()
+        app._check_start()
         yield
 
 
@@ -218,9 +218,9 @@ def with_new_key(call: Call) -> Call:
     Returns:
         A call for `app.enqueue_many`. If the key isn't new after all, an unfinished job with it is still a
         duplicate, but a succeeded one may not be, despite `dedupe_for`. If your transaction can't see that job,
-        the enqueue may raise `TransactionConflict` or `EnqueueBusy`.
+        the enqueue may raise `TransactionConflict` or `DatabaseBusy`.
     """
-    return replace(call, request=replace(call.request, has_new_key=True))
+    return replace(call, _request=replace(call._request, has_new_key=True))
 
 
 def unfinished_jobs(app: App, task_id: str, *, database: str | None = None) -> list[JobRecord]:

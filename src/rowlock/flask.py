@@ -39,7 +39,7 @@ class Rowlock(App):
 
     Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own. In a sync
     job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success. It
-    isn't part of a workflow's `ctx.transaction`, so use `ctx.session()` there.
+    isn't part of a workflow's `ctx.transaction`, so use `ctx.session` there.
 
     Args:
         app: The Flask application, if you have no factory.
@@ -109,7 +109,7 @@ class Rowlock(App):
     def _databases_of(self, app: Flask) -> Databases:
         settings, others = self.settings, self._other_databases or {}
         target = cast("dict[str, Any]", app.config).get("ROWLOCK_DATABASE_URL")
-        in_settings = settings.given("database.default.url")
+        in_settings = settings._given("database.default.url")
         if target is None and not in_settings and "default" not in others:
             if "sqlalchemy" not in app.extensions:
                 raise DeclarationError(

@@ -54,7 +54,7 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
     except ImportFailure as failure:
         yield _shown(Finding(failure.file, failure.line, failure.code, str(failure)))
         return
-    found = app.findings()
+    found = app.check()
     found += _of_start(app, found)
     if old_broker is not None and not found:
         for queue, length in celery.adapter_of(app).stranded(old_broker).items():
@@ -70,8 +70,8 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
             output.note(f"retention: {sentence}")
         counts = {"job": len({job.name for job in app.declared_jobs.values()}), "subscription": len(app.subscriptions)}
         there = [counted(number, what) for what, number in counts.items() if number or what == "job"]
-        if app.settings.file is not None:
-            output.note(f"read the settings from {app.settings.file}")
+        if app.settings._file is not None:
+            output.note(f"read the settings from {app.settings._file}")
         output.note(f"all is well: {', '.join(there)}, {counted(len(app.databases), 'database')}")
 
 

@@ -82,7 +82,7 @@ class DjangoApp(App):
 
     def reconfigure(self) -> None:
         """Apply a changed `TASKS` setting, as after `override_settings`. Jobs of `@app.job` stay."""
-        settings = get_config().settings().with_job_defaults(self._job_defaults)
+        settings = get_config().settings()._with_job_defaults(self._job_defaults)
         self.config = Config({}, {"incomplete": True})  # if this fails, the next use tries again
         self.close()
         self._parts = replace(self._parts, settings=settings, databases=self._configure(None, None, settings))
@@ -152,7 +152,7 @@ class DjangoApp(App):
         return ["rowlock.django.entry:load_for_handlers()", *self._hooks.modules]
 
     @override
-    def validate(self, *, queues: Collection[str] | None = None) -> None:
+    def _check_start(self, *, queues: Collection[str] | None = None) -> None:
         if isinstance(self.database, SharedDatabase):
             raise StartRefused(
                 "A worker can't run on in-memory SQLite or in Django's tests. Use a database file, or call "
@@ -166,7 +166,7 @@ class DjangoApp(App):
                 module,
                 reason,
             )
-        super().validate(queues=queues)
+        super()._check_start(queues=queues)
         self.configure_for_worker()
 
     @override

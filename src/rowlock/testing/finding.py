@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import KitValueError
+from rowlock.errors import ArgumentError
 from rowlock.features.debounce.merge import merge_all
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
@@ -45,11 +45,11 @@ class EnqueuedJob:
         """The first argument, or None if there is none. Raises what `arguments` raises."""
         return next(iter(self.arguments.values()), None)
 
-    def value_of(self, name: str) -> Any:
+    def _value_of(self, name: str) -> Any:
         """Return the named argument, or the named field of the first argument."""
         return _get(self.input, name) if self._job._parameters.is_field(name) else self.arguments.get(name)
 
-    def shown_input(self) -> str:
+    def _shown_input(self) -> str:
         """Format the arguments for a message, or explain that they can't be decoded."""
         try:
             arguments = self.arguments
@@ -80,9 +80,9 @@ class Wanted:
         if not self.where:
             return differences
         try:
-            values = {name: found.value_of(name) for name in self.where}
+            values = {name: found._value_of(name) for name in self.where}
         except Exception:  # noqa: BLE001 - this also calls the user's upgrade functions
-            return [*differences, found.shown_input()]
+            return [*differences, found._shown_input()]
         return differences + [
             f"{name} is {have!r}, not {want!r}" for name, want in self.where.items() if (have := values[name]) != want
         ]
@@ -96,14 +96,14 @@ class Wanted:
 def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
 ) -> Wanted:
-    """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `KitValueError`."""
+    """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `ArgumentError`."""
     names = job._template_fields
     for name in where or {}:
         if name not in names:
             there = f"only {', '.join(names)}" if names else "no parameters"
-            raise KitValueError(f"`where` uses the parameter {name!r}, but job {job.name!r} has {there}.")
+            raise ArgumentError(f"`where` uses the parameter {name!r}, but job {job.name!r} has {there}.")
     if state is not None and state not in tuple(State):
-        raise KitValueError(f"There is no state {shown(state)}. Use one of {', '.join(State)}.")
+        raise ArgumentError(f"There is no state {shown(state)}. Use one of {', '.join(State)}.")
     return Wanted(where or {}, key, queue, None if state is None else str(state))
 
 
@@ -126,9 +126,9 @@ def numbers(db: Database) -> Mapping[str, int]:
 
 
 def require_job(job: object) -> None:
-    """Raise `KitValueError` for anything but a declared job."""
+    """Raise `ArgumentError` for anything but a declared job."""
     if not isinstance(job, Job):
-        raise KitValueError(f"Expected a declared job, not {shown(job)}. Pass the object that @jobs.job(…) returned.")
+        raise ArgumentError(f"Expected a declared job, not {shown(job)}. Pass the object that @jobs.job(…) returned.")
 
 
 def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[JobRecord]:

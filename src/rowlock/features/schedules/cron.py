@@ -13,7 +13,7 @@ from types import EllipsisType
 from typing import overload
 from zoneinfo import ZoneInfo, available_timezones
 
-from rowlock.errors import CronError
+from rowlock.errors import ArgumentError
 from rowlock.features.schedules.cron_describe import describe
 from rowlock.features.schedules.cron_parser import FIELDS, LAST, parse
 from rowlock.model.validation import check_int, shown
@@ -42,30 +42,30 @@ class Cron:
     the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs once in each hour that
     passes.
 
-    Two crons are equal if they have the same zone and their fields match the same values. Raises `CronError` if the
+    Two crons are equal if they have the same zone and their fields match the same values. Raises `ArgumentError` if the
     expression is invalid or never occurs, or the time zone is unknown.
     """
 
     def __init__(self, text: str, timezone: str | EllipsisType = ...) -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise CronError(f'cron is {shown(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".')
+            raise ArgumentError(f'cron is {shown(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".')
         self.text = text
         self._parsed = parse(text)
-        self.fields: tuple[frozenset[int], ...] = self._parsed.fields
+        self._fields: tuple[frozenset[int], ...] = self._parsed.fields
         """The values that each field matches, apart from `L` and `#`."""
-        self._minutes, self._hours = sorted(self.fields[0]), sorted(self.fields[1])
+        self._minutes, self._hours = sorted(self._fields[0]), sorted(self._fields[1])
         self._refuse_never()
         self._names_zone = timezone is not ...
         self.timezone = "UTC" if timezone is ... else timezone
         """The name of the time zone, "UTC" if none was given."""
         self._zone = None if self.timezone == "UTC" else _zone_info(timezone)
         self._follows_elapsed_time = self._zone is not None and self._parsed.has_wildcard_time
-        parsed = "\n".join(",".join(map(str, sorted(values))) for values in self.fields)
+        parsed = "\n".join(",".join(map(str, sorted(values))) for values in self._fields)
         if self._parsed.last_day or self._parsed.nth_weekdays:
             parsed += f"\n{self._parsed.last_day}\n{sorted(self._parsed.nth_weekdays)}"
         if self._zone is not None:
             parsed += f"\n{timezone}\n{self._follows_elapsed_time}"
-        self.fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
+        self._fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
         """The SHA-256 hex digest of the parsed fields and time zone. Equivalent expressions have the same digest."""
 
     def __repr__(self) -> str:
@@ -75,23 +75,23 @@ class Cron:
         return self.text if self._zone is None else f"{self.text} in {self.timezone}"
 
     def __eq__(self, other: object) -> bool:
-        return self.fingerprint == other.fingerprint if isinstance(other, Cron) else NotImplemented
+        return self._fingerprint == other._fingerprint if isinstance(other, Cron) else NotImplemented
 
     def __hash__(self) -> int:
-        return hash(self.fingerprint)
+        return hash(self._fingerprint)
 
     def describe(self) -> str:
         """Return an English description, for example "at 09:00 on Monday to Friday (UTC)"."""
         return describe(self._parsed, self.timezone)
 
-    def with_default_zone(self, timezone: str) -> Cron:
-        """Return the expression in `timezone`, unless it names a time zone. Raises `CronError` for an unknown one."""
+    def _with_default_zone(self, timezone: str) -> Cron:
+        """Return the expression in `timezone`, unless it names a zone. Raises `ArgumentError` for an unknown one."""
         return self if self._names_zone or timezone == "UTC" else Cron(self.text, timezone)
 
     def matches(self, minute: datetime) -> bool:
         """Return whether `minute`, an aware datetime, matches. Its seconds are ignored.
 
-        Raises `CronError` for a naive datetime.
+        Raises `ArgumentError` for a naive datetime.
         """
         at = _utc(minute, "minute").replace(second=0, microsecond=0)
         day = self._day(at)
@@ -104,29 +104,29 @@ class Cron:
     def next(self, after: datetime, n: int | None = None) -> datetime | list[datetime]:
         """Return the first scheduled time after `after`, or with `n` the first `n` (1..10,000) as a list.
 
-        `after` must be aware, and the result is in UTC. Raises `CronError` for a naive datetime, and if no minute is
-        left before the year 10000. With `n`, the list is shortened instead.
+        `after` must be aware, and the result is in UTC. Raises `ArgumentError` for a naive datetime, and if no minute
+        is left before the year 10000. With `n`, the list is shortened instead.
         """
         found = self.between(_utc(after, "after"))
         if n is not None:
-            check_int(n, what="Cron.next: n", low=1, high=COUNT_MAX, error_class=CronError)
+            check_int(n, what="Cron.next: n", low=1, high=COUNT_MAX, error_class=ArgumentError)
             return list(islice(found, n))
         first = next(found, None)
         if first is None:
-            raise CronError(
+            raise ArgumentError(
                 f"cron {self.text!r} doesn't occur after {after.isoformat()}, where the calendar ends. Use an earlier "
                 "time."
             )
         return first
 
     def previous(self, before: datetime) -> datetime:
-        """Return the last scheduled time before `before`, which must be aware. Raises `CronError` like `next`."""
+        """Return the last scheduled time before `before`, which must be aware. Raises `ArgumentError` like `next`."""
         until = _utc(before, "before")
         for day in self._days(self._day(until), date.min):
             earlier = [at for at in self._minutes_of(day) if at < until]
             if earlier:
                 return earlier[-1]
-        raise CronError(
+        raise ArgumentError(
             f"cron {self.text!r} doesn't occur before {before.isoformat()}, where the calendar begins. Use a later "
             "time."
         )
@@ -207,7 +207,7 @@ class Cron:
                 yield day
             if day == last:  # stepping past date.min or date.max would overflow
                 return
-            if day.month in self.fields[3]:
+            if day.month in self._fields[3]:
                 day += _DAY if forwards else -_DAY
             elif (day.year, day.month) == (last.year, last.month):
                 return
@@ -217,7 +217,7 @@ class Cron:
                 day = day.replace(day=1) - _DAY
 
     def _on(self, day: date) -> bool:
-        _, _, days, months, weekdays = self.fields
+        _, _, days, months, weekdays = self._fields
         if day.month not in months:
             return False
         weekday, nth_weekdays = day.isoweekday() % 7, self._parsed.nth_weekdays
@@ -233,10 +233,10 @@ class Cron:
 
     def _refuse_never(self) -> None:
         """Reject dates that never occur, such as 31 February. With a day of the week, there is always a match."""
-        _, _, days, months, weekdays = self.fields
+        _, _, days, months, weekdays = self._fields
         longest = max(monthrange(_LEAP_YEAR, month)[1] for month in months)
         if len(weekdays) == FIELDS[4].size and not self._parsed.last_day and min(days) > longest:
-            raise CronError(
+            raise ArgumentError(
                 f"cron {self.text!r} never occurs, because it asks for day {min(days)} of months with at most "
                 f"{longest} days. Change the day or the month."
             )
@@ -244,9 +244,11 @@ class Cron:
 
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
-        raise CronError(f'Cron: timezone is {shown(name)}, not a string. Pass a name, for example "Europe/Berlin".')
+        raise ArgumentError(f'Cron: timezone is {shown(name)}, not a string. Pass a name, for example "Europe/Berlin".')
     if name == "localtime":
-        raise CronError(f'Cron: the time zone {name!r} differs between machines. Use a name such as "Europe/Berlin".')
+        raise ArgumentError(
+            f'Cron: the time zone {name!r} differs between machines. Use a name such as "Europe/Berlin".'
+        )
     if len(name) <= _ZONE_MAX:  # `zoneinfo` imports a package for each part of the name, recursively
         with suppress(OSError, ValueError, KeyError):  # the name is malformed, unknown, or a region such as "Europe"
             return ZoneInfo(name)
@@ -255,18 +257,18 @@ def _zone_info(name: object) -> ZoneInfo:
     hint = f"Did you mean {near[0]}?" if near else 'Use a name such as "Europe/Berlin".'
     if not known:
         hint = "This system has no time zones, so install the package tzdata."
-    raise CronError(f"Cron: the time zone {shown(name)} is unknown. {hint}")
+    raise ArgumentError(f"Cron: the time zone {shown(name)} is unknown. {hint}")
 
 
 def _utc(value: object, what: str) -> datetime:
     if not isinstance(value, datetime):
-        raise CronError(f"Cron: `{what}` is {shown(value)}, not a datetime. Pass an aware datetime.")
+        raise ArgumentError(f"Cron: `{what}` is {shown(value)}, not a datetime. Pass an aware datetime.")
     if value.utcoffset() is None:
-        raise CronError(
+        raise ArgumentError(
             f"Cron: `{what}` is {shown(value)}, which has no time zone. Pass an aware datetime, for example "
             "datetime(…, tzinfo=timezone.utc)."
         )
     try:
         return value.astimezone(UTC)
     except OverflowError:  # the time in UTC would be outside the years 1 to 9999
-        raise CronError(f"Cron: `{what}` is {shown(value)}. Use a time in the years 1 to 9999 in UTC.") from None
+        raise ArgumentError(f"Cron: `{what}` is {shown(value)}. Use a time in the years 1 to 9999 in UTC.") from None

@@ -11,7 +11,7 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy import Column
 
-from rowlock.errors import ConnectionTypeError, EncodeError, EnqueueValueError
+from rowlock.errors import ArgumentError, ConnectionTypeError, EncodeError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.model.columns import column_of, underlying_type
 
@@ -30,20 +30,20 @@ def insertion(
     `encode` is None if the handler takes no payload. `what` begins each message.
     """
     row: dict[Column[Any], Any] = {}
-    if (attempt := table.roles.get("attempt")) is not None:
+    if (attempt := table._roles.get("attempt")) is not None:
         row[attempt] = table.attempt_from
-    if table.status is not None:
-        row[table.roles["status"]] = table.status.waiting
+    if table._status is not None:
+        row[table._roles["status"]] = table._status.waiting
     if group is not None:
-        row[table.roles["group"]] = group
+        row[table._roles["group"]] = group
     if encode is not None:
         try:
-            row[table.roles["payload"]] = _as_column_takes(encode(value), table.roles["payload"])
+            row[table._roles["payload"]] = _as_column_takes(encode(value), table._roles["payload"])
         except EncodeError as error:
             error.args = (f"{what}: {error}",)
             raise
     elif value is not None:
-        raise EnqueueValueError(
+        raise ArgumentError(
             f"{what}: the handler takes no payload. Pass the row's columns by name, for example account=7."
         )
     for name, given in columns.items():
@@ -65,7 +65,7 @@ def check_connection(connection: object, *, is_async: bool, what: str) -> None:
 
 def new_id(table: QueueTable, result: Any) -> Any:
     """Return the inserted row's id, or None if the id column isn't the `Table`'s primary key."""
-    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table.roles["id"])
+    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table._roles["id"])
 
 
 def _as_column_takes(payload: str | bytes, column: Column[Any]) -> object:
