@@ -19,7 +19,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.row_format import RowFormat
-from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.store.sql_context import SqlContext, database_now, now_in_sql
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=150)
 """A worker without a heartbeat for this long is considered dead or disconnected."""
@@ -70,17 +70,17 @@ def write_alive(
     tenants: Collection[str] = (),
 ) -> None:
     """Write this worker's heartbeat. If it `hangs`, write one that has timed out."""
-    now, table = database_now(conn, db), schema.worker
+    table, seen_at = schema.worker, database_now(conn, db) - HEARTBEAT_TIMEOUT if hangs else now_in_sql(db)
     identity = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
     identity |= {"command": command, "node": node, "tenants": ",".join(tenants) or None}
-    alive = identity | {"seen_at": now - HEARTBEAT_TIMEOUT if hangs else now, "ended_at": None}
+    alive = identity | {"seen_at": seen_at, "ended_at": None}
     if not conn.execute(table.update().where(table.c.name == name).values(alive)).rowcount:
         new = (
             "INSERT INTO rowlock_worker"
             " (name, pid_namespace, version, command, node, queues, tenants, started_at, seen_at)"
             " VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :tenants, :now, :now)"
         )
-        db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(now), **identity})
+        db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(database_now(conn, db)), **identity})
 
 
 def in_namespace(conn: Connection, _db: SqlContext, pid_namespace: str) -> list[str]:

@@ -78,7 +78,9 @@ class DatabaseWorker:
         self._heartbeat = None
         if db.main is None:
             health = self._health("heartbeat")
-            self._heartbeat = HeartbeatWriter(db, health, slots, registry.command, resources, tenants=group.tenants)
+            self._heartbeat = HeartbeatWriter(
+                db, health, slots, registry.command, resources, tenants=group.tenants, on_too_new=self._on_too_new
+            )
         self._serving: list[Service] = [] if self._heartbeat is None else [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.wakes[db] = self._wake
@@ -368,6 +370,11 @@ class DatabaseWorker:
                 producer.enqueued()
         for service in self._feature_services:
             service.notified(queues or ())
+
+    def _on_too_new(self, why: str) -> None:
+        for service in self._pollers:  # a host's shutdown would let them run until its last job has ended
+            self._tasks[service].cancel()
+        self._resources.on_stuck(why)
 
     def _on_written(self) -> None:
         for producer in self.producers:

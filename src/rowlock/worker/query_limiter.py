@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 
 from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.lease_clock import monotonic
 
 MAX_QUERIES = 2
 STALL_S = 1.0
@@ -53,6 +54,8 @@ class QueryLimiter:
         self._prepare = prepare
         self._locks = {line: asyncio.Lock() for line in Line}
         self._failed = set[Line]()
+        self.verified_at = monotonic()
+        """When the version of the schema's tables was last checked."""
 
     def is_failing(self, line: Line) -> bool:
         """Return whether the schema isn't prepared, or its last query in this line or its last poll has failed."""

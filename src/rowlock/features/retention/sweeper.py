@@ -19,6 +19,7 @@ from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.migrations import verify_version
 from rowlock.worker import fault_points
 from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
@@ -74,6 +75,7 @@ class Sweeper(Service):
         """Sweep once. Return None if another process is sweeping, or if it isn't time yet and `early` is False."""
         db, app = self.db, self._app
         fault_points.hit("sweeper")
+        await self.query(db.aread(verify_version))  # a database without queues has no heartbeat that would notice
         turn = await self.query(db.arun(take, self._token, EVERY, early=early))
         if turn is None:
             return None

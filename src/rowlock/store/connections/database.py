@@ -93,6 +93,8 @@ class Database(SqlContext):
         """The separate database that stores this one's telemetry, events and audit log, if configured."""
         self.installation: str | None = None
         """The random id of this database's schema, once it was read."""
+        self.has_checked_version = False
+        """Whether a write on Rowlock's own connection has checked the tables' version."""
         self.for_handlers = 0
         """The connections of `pool` that are reserved for handlers' transactions in a worker of this process."""
         self.has_queue_tables = False

@@ -118,6 +118,8 @@ async def _run_steps(
 ) -> T:
     """Run each step, and send its result or exception back into the generator."""
     failed_on, patient_since = On.CALLER, monotonic() if is_patient else -inf
+    if not (joined or db.installation or db.has_checked_version):  # `check_database` covers a joined operation
+        operation = _after_version_check(db, operation)
     with _explained(db, what, joined=joined, failed_on=lambda: failed_on):
         tries = 0
         try:
@@ -133,6 +135,16 @@ async def _run_steps(
                     step, tries = operation.send(result), 0
         except StopIteration as ended:
             return ended.value
+
+
+def _after_version_check(db: Database, operation: Operation[T]) -> Operation[T]:
+    try:
+        yield Step(lambda conn: migrations.verify_version(conn, db), On.OWN)
+    except DBAPIError as error:
+        if db.dialect.errors.code(error) not in db.dialect.errors.denials:  # a user may have only the job table
+            raise
+    db.has_checked_version = True
+    return (yield from operation)
 
 
 def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:

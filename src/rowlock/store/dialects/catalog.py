@@ -34,16 +34,24 @@ class CatalogHooks(ABC):
         return None
 
     @abstractmethod
-    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
-        """Return the id that the table's next row gets, or None if this user can't see it."""
+    def next_ids(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> dict[str, int]:
+        """Return the id that each table's next row gets. Leave out the tables where this user can't see it."""
 
     @abstractmethod
     def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         """Make the table's next id greater than `highest`."""
 
     @abstractmethod
+    def existing_tables(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
+        """Return those of the tables that exist, with one statement. Never fails the caller's transaction."""
+
     def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
         """Return whether the table exists. Never fails the caller's transaction."""
+        return bool(self.existing_tables(conn, db, [table]))
+
+    @abstractmethod
+    def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
+        """Return the names of the tables' indexes, and of the constraints that can be dropped, with one statement."""
 
     @abstractmethod
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:

@@ -16,6 +16,8 @@ class ErrorsHooks(ABC):
     lock_timeouts: ClassVar[frozenset[int | str]]
     idle_timeouts: ClassVar[frozenset[int | str]] = frozenset()
     """The server has rolled back a silent session's transaction, before it read the statement that failed."""
+    denials: ClassVar[frozenset[int | str]] = frozenset()
+    """The user has no right to use a table."""
     shortages: ClassVar[Mapping[int | str | None, str]]
     """The resource that the database has run out of, by error code."""
 

@@ -14,8 +14,11 @@ DONE = "done"
 
 def read(conn: Connection, db: SqlContext) -> dict[str, str]:
     """Return the values by name, or nothing without the table."""
-    if not db.dialect.catalog.has_table(conn, db, "rowlock_meta"):
-        return {}
+    return rows(conn) if db.dialect.catalog.has_table(conn, db, "rowlock_meta") else {}
+
+
+def rows(conn: Connection) -> dict[str, str]:
+    """Return the values by name, with one statement. It fails without the table."""
     return {row.name: row.value for row in conn.execute(select(schema.meta.c.name, schema.meta.c.value))}
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
+from rowlock.errors import NotMigrated, SchemaTooNew
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.rescue import free
+from rowlock.store.migrations import verify_version
 from rowlock.store.workers import in_namespace, write_alive, write_end
 from rowlock.worker import liveness, this_process
 from rowlock.worker.background_service import Service
@@ -29,7 +31,10 @@ VERSION = _version()
 
 
 class HeartbeatWriter(Service):
-    """A service that writes a heartbeat every minute, which also counts for `tenants`. `queues` has the slots."""
+    """A service that writes a heartbeat every minute, which also counts for `tenants`. `queues` has the slots.
+
+    After a newer version's breaking migration, it calls `on_too_new` with the reason.
+    """
 
     def __init__(
         self,
@@ -40,12 +45,14 @@ class HeartbeatWriter(Service):
         resources: WorkerResources,
         *,
         tenants: Sequence[Database],
+        on_too_new: Callable[[str], None],
     ) -> None:
         super().__init__(db, health)
         self._queues = queues
         self._hosted = command, resources.node
         self._is_responding = resources.is_responding
         self._tenants = tenants
+        self._on_too_new = on_too_new
 
     async def work(self) -> float:
         """Write the heartbeat, and expire the leases of dead workers on this machine."""
@@ -57,6 +64,11 @@ class HeartbeatWriter(Service):
 
     async def _write(self) -> None:
         liveness.hold()
+        try:
+            with suppress(NotMigrated):  # the services that miss something report it
+                await self.query(self.db.aread(verify_version))
+        except SchemaTooNew as error:
+            self._on_too_new(str(error))
         pid_namespace = this_process.pid_namespace()
         row = this_process.name(), VERSION, self._queues, pid_namespace, *self._hosted
         tenants = [str(each.tenant) for each in self._tenants]

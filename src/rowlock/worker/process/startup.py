@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
@@ -20,7 +21,7 @@ from rowlock.store.connections.green_threads import patched_by
 from rowlock.store.connections.targets import given_engines
 from rowlock.store.driver_errors import where
 from rowlock.store.jobs.rescue import free
-from rowlock.store.migrations import migrate, verify
+from rowlock.store.migrations import migrate, verify, verify_for_worker
 from rowlock.worker import this_process
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
@@ -59,7 +60,7 @@ async def prepare(
     for db in databases:
         seconds, automatic = TRY_S if wait else FAIL_FAST_S, _auto_migrate(app, db.name)
         installation = await _retry_while_unavailable(
-            db, partial(_installation, db, seconds, automatic=automatic), wait=wait
+            db, partial(_installation, db, seconds, automatic=automatic, idle=idle), wait=wait
         )
         if other := installations.get(installation):
             raise StartRefused(
@@ -111,7 +112,7 @@ async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) 
 
 async def _prepare_tenant(app: AppView, db: Database, worker: Worker, dead: Collection[str]) -> None:
     try:  # skip schema repair, which is too slow to run for every tenant; `rowlock migrate` does it
-        installation = await bounded(db, db.aread(verify), FAIL_FAST_S)
+        installation = await bounded(db, db.aread(verify_for_worker), FAIL_FAST_S)
     except NotMigrated:
         installation = await _installation(db, FAIL_FAST_S, automatic=_auto_migrate(app, db.declared_name))
     db.installation = installation
@@ -312,21 +313,17 @@ def _ping(conn: Connection, _db: Database) -> None:
     conn.exec_driver_sql("SELECT 1").close()
 
 
-async def _migrate(db: Database) -> list[str]:
-    """Migrate the database. Creating or upgrading tables has no time limit."""
-    try:
-        await bounded(db, db.aread(verify), TRY_S)
-    except NotMigrated:
-        pass
-    else:
-        return await bounded(db, db.arun(migrate), TRY_S)  # the schema is current, so this only repairs it
-    return await db.arun(migrate)
+async def _installation(db: Database, seconds: float, *, automatic: bool, idle: bool = False) -> str:
+    """Return the id of Rowlock's tables. Migrate them only if they need it, because that takes a lock.
 
-
-async def _installation(db: Database, seconds: float, *, automatic: bool) -> str:
-    """Return the id of Rowlock's tables. `seconds` limits only the wait for the first answer."""
+    `seconds` limits only the wait for the first answer. Migrating has no time limit.
+    """
     if db.dialect.has_server:
         await _reach(db, seconds)
-    if automatic and (made := await _migrate(db)):
-        log.info("database %r: %s Rowlock's tables", db.name, "created" if "rowlock_job" in made else "upgraded")
-    return await bounded(db, db.aread(verify), TRY_S)
+    if automatic:
+        with suppress(NotMigrated):
+            return await bounded(db, db.aread(verify_for_worker, thorough=True), TRY_S)
+        if made := await db.arun(migrate):
+            log.info("database %r: %s Rowlock's tables", db.name, "created" if "rowlock_job" in made else "upgraded")
+    # A process that only enqueues needs no rights for the other tables, and MySQL then hides them.
+    return await bounded(db, db.aread(verify if idle else verify_for_worker), TRY_S)

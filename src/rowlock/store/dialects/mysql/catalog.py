@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import ClassVar
 
 from sqlalchemy.engine import URL, Connection
@@ -29,20 +30,21 @@ class MySQLCatalog(CatalogHooks):
         # A MySQL schema is a separate database, which may have real jobs. So use the test database instead.
         return None if schema is None else url.database
 
-    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
+    def next_ids(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> dict[str, int]:
         # Use SHOW CREATE TABLE, because MySQL caches AUTO_INCREMENT in information_schema for a day.
-        found = re.search(r" AUTO_INCREMENT=(\d+)", conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1])
-        return int(found[1]) if found else 1
+        shown = {table: conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1] for table in tables}
+        found = {table: re.search(r" AUTO_INCREMENT=(\d+)", ddl) for table, ddl in shown.items()}
+        return {table: int(match[1]) if match else 1 for table, match in found.items()}
 
     def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         conn.exec_driver_sql(f"ALTER TABLE {table} AUTO_INCREMENT = {highest + 1}")
 
-    def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
-        row = conn.exec_driver_sql(
-            "SELECT 1 FROM information_schema.tables WHERE table_schema = COALESCE(%s, DATABASE()) AND table_name = %s",
-            (db.schema, table),
-        ).first()
-        return row is not None
+    def existing_tables(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
+        return set(conn.exec_driver_sql(_names("table_name", "tables", tables), (db.schema,)).scalars())
+
+    def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
+        both = _names("index_name", "statistics", tables), _names("constraint_name", "table_constraints", tables)
+        return set(conn.exec_driver_sql(" UNION ALL ".join(both), (db.schema, db.schema)).scalars())
 
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         got = conn.exec_driver_sql(f"SELECT GET_LOCK({server.database_lock(db.schema, 'migrate')}, 60)").scalar_one()
@@ -84,3 +86,12 @@ class MySQLCatalog(CatalogHooks):
 
     def lost_migration_race(self, error: BaseException) -> bool:
         return server.code(error) in server.ALREADY_EXISTS | server.CONFLICTS
+
+
+def _names(column: str, view: str, tables: Sequence[str]) -> str:
+    """Return a query for what a view of `information_schema` says about these tables. Its parameter is the schema."""
+    listed = ", ".join(f"'{table}'" for table in tables)
+    return (
+        f"SELECT {column} FROM information_schema.{view}"
+        f" WHERE table_schema = COALESCE(%s, DATABASE()) AND table_name IN ({listed})"
+    )

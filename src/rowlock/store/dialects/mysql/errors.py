@@ -16,6 +16,7 @@ class MySQLErrors(ErrorsHooks):
 
     conflicts: ClassVar[frozenset[int | str]] = server.CONFLICTS
     lock_timeouts: ClassVar[frozenset[int | str]] = server.LOCK_TIMEOUTS
+    denials: ClassVar[frozenset[int | str]] = frozenset({1142, 1143})
     shortages: ClassVar[Mapping[int | str | None, str]] = {
         1021: "disk space",
         1114: "disk space",

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from sqlalchemy import text
-from sqlalchemy.engine import Connection
+from sqlalchemy.engine import Connection, Result
 
 from rowlock.store.dialects.base import Dialect, DialectPart
 from rowlock.store.dialects.catalog import CatalogHooks
@@ -15,6 +15,8 @@ from rowlock.store.dialects.ddl import VACUUM_THRESHOLD, Ddl, PostgreSQLDdl
 from rowlock.store.dialects.online_ddl import OnlineDdl, PostgreSQLOnlineDdl
 from rowlock.store.types import DialectContext, cached_text
 
+# Ask by name. Without sequential scans, PostgreSQL can take minutes to list the tables beside 1,000 schemas.
+_NAMED = "unnest(string_to_array(:tables, ',')) t"
 # Each new snapshot is as old as the oldest writer in any database, so on a tie that writer is the cause.
 # Slots, standbys and other roles' sessions show no time. They count if dead rows have outlived autovacuum's last run.
 _VACUUM_BLOCKER = text(f"""
@@ -41,21 +43,36 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
     online_ddl: ClassVar[OnlineDdl] = PostgreSQLOnlineDdl()
     transactional_ddl: ClassVar[bool] = True
 
-    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
-        readable = text("SELECT s FROM pg_get_serial_sequence(:name, 'id') s WHERE has_sequence_privilege(s, 'SELECT')")
-        if (sequence := conn.execute(readable, {"name": self.dialect.in_schema(db, table)}).scalar()) is None:
-            return None
-        return conn.execute(text(f"SELECT last_value + CAST(is_called AS integer) FROM {sequence}")).scalar_one()
+    def next_ids(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> dict[str, int]:
+        readable = (
+            f"SELECT t, s FROM {_NAMED}, pg_get_serial_sequence(:prefix || t, 'id') s"
+            " WHERE has_sequence_privilege(s, 'SELECT')"
+        )
+        reads = [
+            f"SELECT '{table}', last_value + CAST(is_called AS integer) FROM {sequence}"
+            for table, sequence in self._ask(conn, db, readable, tables)
+        ]
+        return {row[0]: row[1] for row in conn.execute(text(" UNION ALL ".join(reads)))} if reads else {}
 
     def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         statement = f"SELECT setval(s, greatest({highest}, nextval(s))) FROM pg_get_serial_sequence(:name, 'id') s"
         conn.execute(text(statement), {"name": self.dialect.in_schema(db, table)})
 
-    def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
+    def existing_tables(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
         # to_regclass returns NULL for a missing table. A SELECT on it would abort the caller's transaction.
-        return conn.execute(
-            cached_text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.dialect.in_schema(db, table)}
-        ).scalar_one()
+        there = f"SELECT t FROM {_NAMED} WHERE to_regclass(:prefix || t) IS NOT NULL"
+        return set(self._ask(conn, db, there, tables).scalars())
+
+    def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
+        names = (
+            f"SELECT CAST(name AS text) FROM {_NAMED}, to_regclass(:prefix || t) r, unnest("
+            "ARRAY(SELECT (SELECT relname FROM pg_class WHERE oid = indexrelid) FROM pg_index WHERE indrelid = r)"
+            " || ARRAY(SELECT conname FROM pg_constraint WHERE conrelid = r)) name"
+        )
+        return set(self._ask(conn, db, names, tables).scalars())
+
+    def _ask(self, conn: Connection, db: DialectContext, query: str, tables: Sequence[str]) -> Result[Any]:
+        return conn.execute(cached_text(query), {"prefix": self.dialect.in_schema(db, ""), "tables": ",".join(tables)})
 
     def vacuum_blocker(self, conn: Connection, tables: Sequence[str], min_age: timedelta) -> str | None:
         return conn.scalar(_VACUUM_BLOCKER, {"tables": list(tables), "age": min_age})
