@@ -34,6 +34,7 @@ from rowlock.errors import (
     DeclarationError,
     EncodeError,
     EnqueueValueError,
+    SchemaTooNew,
     SettingsError,
     TransactionMisuse,
 )
@@ -95,6 +96,15 @@ def test_delay_joins_the_callers_transaction(shop: Shop, engine):
     [job] = shop.jobs(search=result.id, search_payloads=False)
     assert (job.job, job.queue, job.state) == ("note", "celery", "succeeded")
     assert json.loads(shop.app.jobs.payload(job.id))["args"] == ["committed"]
+
+
+@on_sqlite
+def test_the_first_delay_is_refused_after_a_breaking_migration(shop: Shop, engine):
+    # contract: S1
+    with engine.begin() as conn:
+        conn.exec_driver_sql("INSERT INTO rowlock_meta VALUES ('breaking:next', 'done')")
+    with pytest.raises(SchemaTooNew):
+        shop.task()(get).delay(0)
 
 
 def test_delay_is_one_insert(shop: Shop, engine, database):

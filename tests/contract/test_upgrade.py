@@ -6,10 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, make_url
 
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
+from rowlock.store.dialects import DIALECTS
+from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp
 from upgrade import program
 
@@ -19,6 +21,18 @@ ADVICE = "add a migration; before this version's release, run `PYTHONPATH=tests 
 
 def test_a_database_is_stored() -> None:
     assert VERSIONS
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb", "mysql"])
+def test_every_change_of_the_tables_is_a_migration(kind: str) -> None:
+    # contract: S1
+    db = SqlContext("default", make_url("sqlite://"))
+    db.use_server_dialect(DIALECTS[kind])
+    for version in VERSIONS:
+        stored = (version / f"{kind}.sql").read_text(encoding="utf-8")
+        if all(f"'{each.key}'" in stored for each in migrations.MIGRATIONS):
+            ddl = {statement for statement in stored.split(";\n\n") if not statement.startswith("INSERT")}
+            assert set(migrations.statements(db).values()) == ddl, ADVICE
 
 
 @pytest.mark.sql

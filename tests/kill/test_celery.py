@@ -131,6 +131,31 @@ def test_a_shutdown_waits_for_a_task_that_a_child_has_just_got(shop):  # contrac
     assert [job.state for job in kit.module.app.jobs.list(job="say").items] == ["succeeded"]
 
 
+QUICK_HEARTBEATS = """
+if "worker" in sys.argv:
+    from rowlock.worker.maintenance import heartbeat
+    heartbeat.PAUSE_S = 0.05
+"""
+
+
+@on_sqlite
+def test_a_breaking_migration_stops_the_worker_after_its_tasks(shop, engine):  # contract: S1
+    kit = shop(more=QUICK_HEARTBEATS)
+    kit.module.early.delay()
+    worker = start(kit)
+    wait_until(lambda: kit.module.app.jobs.list(state="running").items and kit.effects("early"))
+    with engine.begin() as conn:
+        conn.exec_driver_sql("INSERT INTO rowlock_meta VALUES ('breaking:next', 'done')")
+    wait_until(lambda: "'next'" in worker.stderr)
+    kit.module.say.delay("too late")
+    kit.release("early")
+    assert worker.wait(90) == 1
+    assert {job.job: job.state for job in kit.module.app.jobs.list().items} == {"early": "succeeded", "say": "pending"}
+    assert (late := start(kit)).wait(90) == 1
+    assert "'next'" in late.stderr
+    assert "Traceback" not in late.stderr
+
+
 TIDY = """
 from signal import SIG_BLOCK, SIG_UNBLOCK, SIGUSR1, pthread_sigmask
 

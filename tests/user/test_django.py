@@ -79,6 +79,25 @@ def test_each_migration_has_a_django_migration() -> None:  # contract: G3
 
 
 @pytest.mark.rest
+def test_tables_that_do_not_fit_are_refused(tmp_path: Path) -> None:  # contract: S1, G3
+    Site(tmp_path, f"sqlite:///{tmp_path}/real.db").run(
+        """
+        import pytest
+        from django.db import connection
+        from rowlock.errors import NotMigrated, SchemaTooNew
+        connection.cursor().execute("INSERT INTO rowlock_meta VALUES ('breaking:next', 'done')")
+        pytest.raises(SchemaTooNew, tasks.echo.enqueue, "refused")
+        pytest.raises(SchemaTooNew, app.queues.pause, "default")
+        connection.cursor().execute("DELETE FROM rowlock_meta WHERE name = 'breaking:next'")
+        connection.cursor().execute("DROP TABLE rowlock_result")
+        with pytest.raises(NotMigrated, match="rowlock_result"), app.worker_thread():
+            pass
+        """,
+        migrate=True,
+    )
+
+
+@pytest.mark.rest
 @all_drivers
 def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  # contract: G1, G2, G3
     with Site(

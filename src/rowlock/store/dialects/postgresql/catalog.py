@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, ClassVar
 
 from sqlalchemy import text
-from sqlalchemy.engine import Connection, Result
+from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import Dialect, DialectPart
 from rowlock.store.dialects.catalog import CatalogHooks
@@ -71,7 +71,7 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
         )
         return set(self._ask(conn, db, names, tables).scalars())
 
-    def _ask(self, conn: Connection, db: DialectContext, query: str, tables: Sequence[str]) -> Result[Any]:
+    def _ask(self, conn: Connection, db: DialectContext, query: str, tables: Sequence[str]) -> Any:
         return conn.execute(cached_text(query), {"prefix": self.dialect.in_schema(db, ""), "tables": ",".join(tables)})
 
     def vacuum_blocker(self, conn: Connection, tables: Sequence[str], min_age: timedelta) -> str | None:
