@@ -118,9 +118,15 @@ def test_schemas_are_summed_as_far_as_the_user_may_see_them(monkeypatch: pytest.
         ada = Visitor(app.dashboard(authorize=by_name))
         assert rows_of(ada) == {("waiting", "rest"): [1, 1]}
         assert "/in/default.globex/jobs/1" in ada.get("/workflows").text
-        assert "1 of 2 rows" in ada.text("/workflows")
+        assert "2 of 3 jobs" in ada.text("/workflows")
         eve = Visitor(app.dashboard(authorize=lambda _: Access(EVE, schemas=["acme"])))
         assert rows_of(eve) == {("waiting", "rest"): [1]}
+
+        for schema, name in [*2 * [("globex", "doze")], *3 * [("acme", "rest")]]:
+            nap.using(schema=schema).enqueue(name)
+        t.drain()
+        assert ">4+<" in ada.get("/workflows").text  # globex has left out its job at "rest"
+        assert "4 of 8 jobs" in ada.text("/workflows")
 
 
 @pytest.mark.databases("sqlite", reason="U18: only the template differs")

@@ -4,21 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
+import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import greenlet_spawn
 
 from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, RowLock
 from rowlock.errors import EnqueueBusy, SettingsError, StartRefused
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.connections.handler_pool import Handlers
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.maintenance.listener import Listener
+from rowlock.worker.monitoring import outage
 from rowlock.worker.process.serve import workers
 from support.databases import Database
 from support.pooler import SESSIONS, found, pooled
+from support.proxy import Proxy
 from support.urls import async_url, sync_url
 from support.waiting import wait_until, wait_until_async
 
@@ -33,12 +43,16 @@ class Number:
 
 
 @pytest.fixture
-def url(database: Database) -> Iterator[str]:
-    """The test's database, through PgBouncer in transaction mode."""
+def has_pgbouncer() -> None:
     if found() is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
             "NOT TESTED: no pgbouncer on the PATH; apt-get install pgbouncer"
         )
+
+
+@pytest.fixture
+def url(database: Database, has_pgbouncer: None) -> Iterator[str]:
+    """The test's database, through PgBouncer in transaction mode."""
     with pooled(database) as through:
         yield through
 
@@ -352,3 +366,113 @@ async def test_a_handlers_settings_do_not_stay_in_the_poolers_sessions(
         assert await all_ended(engine) == {"succeeded": SESSIONS + 1}
     await app.aclose()
     assert seen == {("public", "")}
+
+
+SLEEP = "SELECT pg_sleep(600)"
+
+
+def sleepers(engine: sa.Engine) -> int:
+    with engine.connect() as conn:
+        asleep = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+        return conn.exec_driver_sql(asleep).scalar_one()
+
+
+@POSTGRESQL
+@pytest.mark.sql
+@pytest.mark.rest
+@pytest.mark.usefixtures("has_pgbouncer")
+@pytest.mark.parametrize("mode", ["transaction", "session", "direct"])
+@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync"])
+async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_pooler(
+    database: Database, engine: sa.Engine, driver: str, mode: str
+) -> None:  # contract: C8
+    """PgBouncer 1.18 exits if such a request is abandoned. Each request is a new connection, which the proxy counts."""
+    with engine.connect() as conn:
+        if mode != "direct" and not conn.scalar(sa.text("SELECT version() ~ 'PostgreSQL (?!13).*linux'")):
+            pytest.skip("this server doesn't notice that a statement has lost its client")
+    with ExitStack() as stack:
+        target = database.url if mode == "direct" else stack.enter_context(pooled(database, pool_mode=mode))
+        proxy = stack.enter_context(Proxy(target))
+        app = App(create_async_engine(async_url(proxy.url)) if driver == "asyncpg" else proxy.url)
+        handlers, logins = Handlers(app.databases["default"], 1), list[int]()
+        await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql("SELECT 1"))
+
+        def once_asleep(interrupt: Callable[[], object]) -> None:
+            wait_until(lambda: sleepers(engine))
+            logins.append(proxy.logins)
+            interrupt()
+
+        async def sleep() -> None:
+            async with handlers.aopen(None, 30, 600) as transaction:
+                await greenlet_spawn(transaction.sync.exec_driver_sql, SLEEP)
+
+        if driver == "sync":
+            press = partial(signal.pthread_kill, threading.get_ident(), signal.SIGUSR1)
+            stack.callback(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, signal.default_int_handler))
+            threading.Thread(target=once_asleep, args=(press,)).start()
+            with pytest.raises(KeyboardInterrupt), handlers.open(None, 600) as transaction:
+                transaction.sync.exec_driver_sql(SLEEP)
+        else:
+            task = asyncio.create_task(sleep())
+            await asyncio.to_thread(once_asleep, partial(task.get_loop().call_soon_threadsafe, task.cancel))
+            with pytest.raises(asyncio.CancelledError):
+                await task
+        await wait_until_async(lambda: not sleepers(engine))
+        assert (proxy.logins > logins[0]) == (mode == "direct")
+        engine.dispose()  # `pooled` waits until no session is left
+        await handlers.aclose()
+        await app.aclose()
+
+
+@POSTGRESQL
+@pytest.mark.rest
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+async def test_no_cancel_request_is_sent_before_a_pooler_is_detected(url: str, driver: str) -> None:  # contract: C8
+    with Proxy(url) as proxy:
+        given = create_async_engine(sa.make_url(proxy.url).set(drivername=f"postgresql+{driver}"))
+        app = App(given)
+        proxy.after(b"pg_backend_pid")
+        task = asyncio.create_task(app.amigrate())
+        await asyncio.to_thread(proxy.cut.wait)
+        logins = proxy.logins
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        await app.aclose()
+        assert proxy.logins == logins
+
+
+@POSTGRESQL
+@pytest.mark.rest
+@pytest.mark.usefixtures("has_pgbouncer")
+async def test_the_warning_names_a_pooler_whose_connections_are_all_taken(
+    database: Database, engine: sa.Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: C8
+    with pooled(database, default_pool_size=1, min_pool_size=1) as url:
+        app, reported = App(url), asyncio.Event()
+
+        @app.job(max_attempts=5, timeout=60, transactional=True)
+        async def export() -> None:
+            monkeypatch.setattr(database_worker.db, "within", lambda _seconds: asyncio.timeout(0.2))
+            await reported.wait()
+
+        async with app.worker():
+            [database_worker] = workers(app)[0].database_workers
+            await export.aenqueue()
+            await wait_until_async(lambda: database_worker.outage.is_ongoing)
+            monkeypatch.undo()
+            reported.set()
+            assert await all_ended(engine) == {"succeeded": 1}
+        await app.aclose()
+        engine.dispose()
+    assert outage.FULL_POOLER in caplog.text
+
+
+@pytest.mark.databases("sqlite", reason="only the message differs")
+@pytest.mark.parametrize(("pooler", "error"), [(False, TimeoutError()), (True, ConnectionRefusedError())])
+def test_other_outages_are_not_blamed_on_a_full_pooler(
+    database_url: str, caplog: pytest.LogCaptureFixture, pooler: bool, error: Exception
+) -> None:  # contract: C8
+    db = Store("default", database_url, pooler=pooler)
+    outage.Outage(db, Mock()).begun("renewal", error)
+    assert (len(caplog.records), outage.FULL_POOLER in caplog.text) == (1, False)

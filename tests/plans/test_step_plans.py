@@ -25,7 +25,7 @@ KEEP_STATISTICS = {
     **dict.fromkeys(("mariadb", "mysql"), "ALTER TABLE rowlock_step STATS_AUTO_RECALC = 0"),
 }
 QUERIES: dict[str, Callable[[sa.Connection, Any], object]] = {
-    "positions": count_positions,
+    "positions": lambda conn, db: count_positions(conn, db, 50),
     "step": lambda conn, db: list_(conn, db, Filter(State.PENDING, values={"step": "rare"}), limit=50, after=None),
     "scheduled": lambda conn, db: list_(conn, db, Filter(State.PENDING, Phase.SCHEDULED), limit=50, after=None),
     "stuck": lambda conn, db: list(stuck_waits(conn, db)),

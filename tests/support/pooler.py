@@ -28,11 +28,19 @@ def found() -> str | None:
 
 
 @contextmanager
-def pooled(database: Database) -> Iterator[str]:
+def pooled(database: Database, **settings: object) -> Iterator[str]:
     """Yield the database's URL through a pooler that stops when the block ends."""
+    with pgbouncer(database.url, **settings) as through:
+        yield through
+    wait_until(lambda: not database.sessions(), 20, lambda: "the pooler's sessions ended")
+
+
+@contextmanager
+def pgbouncer(target: str, **settings: object) -> Iterator[str]:
+    """Yield a URL through PgBouncer with these extra settings, and check that it is still running at the end."""
     program = found()
     assert program is not None
-    url = make_url(database.url)
+    url = make_url(target)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -45,6 +53,7 @@ def pooled(database: Database) -> Iterator[str]:
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nauth_type = any\nunix_socket_dir =\n"
         f"pool_mode = transaction\ndefault_pool_size = {SESSIONS}\nmin_pool_size = {SESSIONS}\n"
         "server_round_robin = 1\nmax_client_conn = 200\nlog_connections = 0\nlog_disconnections = 0\n"
+        + "".join(f"{name} = {value}\n" for name, value in settings.items())
     )
     with log.open("wb") as file:
         process = subprocess.Popen(
@@ -54,10 +63,10 @@ def pooled(database: Database) -> Iterator[str]:
     try:
         wait_until(lambda: _answers(str(sync_url(through))), 20, log.read_text)
         yield through.render_as_string(hide_password=False)
+        assert process.poll() is None, log.read_text()
     finally:
         process.kill()
         process.wait(20)
-        wait_until(lambda: not database.sessions(), 20, lambda: "the pooler's sessions ended")
         shutil.rmtree(folder)
 
 

@@ -420,10 +420,10 @@ def _summary(row: Any, counts: dict[str, int], max_jobs: int) -> Summary:
     )
 
 
-def of_record(conn: Connection, _db: SqlContext, record: int) -> list[int]:
-    """Return the batches that a job belongs to, also those that have ended."""
+def of_record(conn: Connection, _db: SqlContext, record: int, limit: int) -> list[int]:
+    """Return the first batches that a job belongs to, also those that have ended."""
     c = schema.batch_job.c
-    return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch)).scalars())
+    return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch).limit(limit)).scalars())
 
 
 def open_of(conn: Connection, record: int) -> list[int]:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from operator import attrgetter
 from typing import Any
 
 from sqlalchemy import bindparam, select, text
@@ -28,12 +29,14 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.sagas import holds_up_parent
 from rowlock.store.jobs.transitions import REPLAY
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import as_str
+from rowlock.store.types import as_str, uncached
 
 MAX_SIGNALS = 100
 """The number of unread signals that are listed."""
 MAX_NAMES = 10
 """The number of steps that a sentence names."""
+MAX_CYCLES = 1_000
+"""The number of parents from which a cycle is searched."""
 GRACE = timedelta(minutes=1)
 """How long after its last child a parent may still wait, before that is reported."""
 
@@ -96,7 +99,7 @@ _signal = schema.signal.alias("s").c
 _CHILDREN = text("""
 SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
   FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
- WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
+ WHERE s.job_id = :id AND s.batch >= :batch GROUP BY s.batch, coalesce(j.state, 'purged')""")
 _DEAD_CHILDREN = text(f"""
 SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job c ON c.id = m.job_id
  WHERE s.job_id = :id AND s.kind = 'children' AND (s.status = 'again' OR s.name IN :failed) AND c.state = 'dead'
@@ -109,28 +112,31 @@ _IF_RAISED = "A plain replay ends the same way. If the work has been undone, pur
 _IF_CAUGHT = "The handler has gone on, and may have replaced the work, so try a plain replay first"
 
 
-def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSteps:
-    """Return the steps of a job. Raises `NotFound`."""
+def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool, limit: int | None = None) -> JobSteps:
+    """Return a job's steps. `limit` keeps the latest steps and values, and the first parents. Raises `NotFound`."""
     job = schema.job.c
     found = select(job.state, job.compensation).where(job.id == id)
     if not 0 <= id <= MAX_ID or (own := conn.execute(found).first()) is None:
         raise no_record(db, id)
     columns = [each for each in _s if values or each is not _s.value]
-    is_shown = _s.kind.not_in([START, FATAL])
-    rows = fetch(conn, select(*columns).where(_s.job_id == id, is_shown).order_by(_s.number, _s.name))
+    latest = select(*columns).where(_s.job_id == id).order_by(_s.started_at.desc(), _s.number.desc()).limit(limit)
+    rows, published = (
+        sorted(fetch(conn, latest.where(kind)), key=attrgetter("number", "name"))
+        for kind in (_s.kind.not_in([START, FATAL, PUBLISHED]), _s.kind == PUBLISHED)
+    )
     children: dict[int, list[Any]] = {}
-    if any(row.batch is not None for row in rows):
-        for row in fetch(conn, _CHILDREN, {"id": id}):
+    if batches := [row.batch for row in rows if row.batch is not None]:
+        for row in fetch(conn, _CHILDREN, {"id": id, "batch": min(batches)}):
             children.setdefault(row.batch, []).append(row)
     sent = select(_signal.id, _signal.name, _signal.sent_at, *([_signal.value] if values else []))
     unread = fetch(conn, sent.where(_signal.job_id == id, text(UNREAD)).order_by(_signal.id).limit(MAX_SIGNALS))
     parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
     return JobSteps(
-        tuple(_info(row, own, children.get(row.batch, []), values=values) for row in rows if row.kind != PUBLISHED),
+        tuple(_info(row, own, children.get(row.batch, []), values=values) for row in rows),
         tuple(SignalInfo(row.id, row.name, row.sent_at, row.value if values else None) for row in unread),
-        tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
+        tuple(conn.execute(parents.order_by(_s.job_id).limit(limit)).scalars()),
         _unfinished(conn, id, State(own.state)),
-        {row.name: row.value if values else None for row in rows if row.kind == PUBLISHED},
+        {row.name: row.value if values else None for row in published},
     )
 
 
@@ -229,9 +235,8 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
     [step] = rows
     facts: dict[str, object] = {"step": step.name, "until": step.until}
     if step.kind == StepKind.CHILDREN:
-        states = Counter(
-            {row.job_state: row.jobs for row in fetch(conn, _CHILDREN, {"id": id}) if row.batch == step.batch}
-        )
+        children = fetch(conn, _CHILDREN, {"id": id, "batch": step.batch})
+        states = Counter({row.job_state: row.jobs for row in children if row.batch == step.batch})
         halted = states[State.DEAD] and conn.execute(_HALTED, {"batch": step.batch}).scalar_one()
         left = halted + sum(states[state] for state in (State.PENDING, State.RUNNING, State.BLOCKED))
         stuck = {State.BLOCKED: states[State.BLOCKED], State.DEAD: halted}
@@ -270,55 +275,59 @@ def stuck_waits(conn: Connection, db: SqlContext) -> Iterator[Problem]:
 SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.BLOCKED)}) c
   JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch
   JOIN rowlock_job p ON p.id = b.parent
- WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job ORDER BY p.id"""
+ WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job"""
     halted = f"""
 SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for
   JOIN rowlock_job p ON p.id = b.parent
- WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")} ORDER BY p.id"""
-    # A parent can be stuck only if its batch has ended, or waits for another parent.
-    suspects = f"""
-SELECT p.id, p.job, b.id AS batch, b.ended_at, b.waits_for
-  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) s
-  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch
- WHERE p.hold = '{Hold.CHILDREN}'
-   AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
-       SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for AND {IS_WAIT} AND w.kind = 'children'))
- ORDER BY p.id"""
+ WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")}"""
+    parents = f"""
+SELECT p.id, p.job, b.waits_for FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) s
+  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch WHERE p.hold = '{Hold.CHILDREN}'"""
+
+    def first(query: str, **params: Any) -> Any:
+        rows = fetch(conn, text(f"SELECT q.*, count(*) OVER () AS jobs FROM ({query}) q ORDER BY id LIMIT 1"), params)
+        return rows[0] if rows else None
+
     if not fetch(conn, text(f"SELECT s.job_id FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1")):
         return
-    parents = fetch(conn, text(suspects))
-    if found := fetch(conn, text(blocked)):
+    if found := first(blocked):
         advice = "Deploy code that can run the child, then replay it. If you purge it, it counts as failed."
-        yield _problem(db, found, "for a blocked child", advice, ("explain", found[0].child))
-    if found := fetch(conn, text(halted)):
+        yield _problem(db, found, found.jobs, "for a blocked child", advice, ("explain", found.child))
+    if found := first(halted):
         advice = "Fix the child and replay it. To give up instead, cancel its parent."
-        yield _problem(db, found, "for a dead child", advice, ("explain", found[0].child))
-    if found := _in_cycles(parents):
+        yield _problem(db, found, found.jobs, "for a dead child", advice, ("explain", found.child))
+    if cycles := _in_cycles(conn, db, parents):
         advice = "A child has the same key as a job that waits for it, so neither can finish. Cancel one of these jobs."
-        yield _problem(db, found, "in a cycle", advice, ("show", found[0].id))
-    now, from_db = database_now(conn, db), db.dialect.from_db
-    if found := [row for row in parents if row.batch is None or now - (from_db(row.ended_at) or now) > GRACE]:
+        yield _problem(db, cycles[0], len(cycles), "in a cycle", advice, ("show", cycles[0].id))
+    before = db.dialect.to_db(database_now(conn, db) - GRACE)
+    if found := first(f"{parents} AND (b.id IS NULL OR b.ended_at < :before)", before=before):
         advice = "Check that a worker is running. If one is, wake the job with `jobs run-now`."
-        yield _problem(db, found, "for children that have ended", advice, ("run-now", found[0].id))
+        yield _problem(db, found, found.jobs, "for children that have ended", advice, ("run-now", found.id))
 
 
-def _in_cycles(parents: list[Any]) -> list[Any]:
-    """Return the parents that wait for themselves, through other parents."""
-    waits_for: Mapping[int, int | None] = {row.id: row.waits_for for row in parents}
-    while len(rest := {id: child for id, child in waits_for.items() if child in waits_for}) < len(waits_for):
-        waits_for = rest
-    children = set(waits_for.values())
-    return [row for row in parents if row.id in waits_for and row.id in children]
+def _in_cycles(conn: Connection, db: SqlContext, parents: str) -> list[Any]:
+    """Return the rows of the query `parents` that wait for themselves, through other parents."""
+    nested = f"""{parents}
+   AND EXISTS (SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for AND {IS_WAIT} AND w.kind = 'children')"""
+    # Each cycle has a parent that isn't older than its child. Start there, and follow the children.
+    rows = fetch(conn, text(f"{nested} AND b.waits_for <= p.id ORDER BY p.id LIMIT {MAX_CYCLES}"))
+    found = {row.id: row for row in rows}
+    while ids := sorted({row.waits_for for row in rows} - found.keys()):
+        rows = fetch(conn, uncached(f"{nested} AND p.id {db.dialect.in_ids(ids)}"))
+        found |= {row.id: row for row in rows}
+    while len(children := {row.waits_for for row in found.values()} & found.keys()) < len(found):
+        found = {id: found[id] for id in children}
+    return [found[id] for id in sorted(found)]
 
 
-def _problem(db: SqlContext, parents: list[Any], what: str, advice: str, command: tuple[str, int]) -> Problem:
-    first, job = parents[0].id, as_str(parents[0].job)
+def _problem(db: SqlContext, first: Any, count: int, what: str, advice: str, command: tuple[str, int]) -> Problem:
+    job = as_str(first.job)
     return Problem(
         ProblemKind.STUCK_WAIT,
-        f"{counted(len(parents), 'job')} {'waits' if len(parents) == 1 else 'wait'} {what}: job {first} ({job})",
+        f"{counted(count, 'job')} {'waits' if count == 1 else 'wait'} {what}: job {first.id} ({job})",
         advice,
         ("jobs", command[0], str(command[1]), *db.database_option),
-        count=len(parents),
+        count=count,
         job=job,
-        job_id=first,
+        job_id=first.id,
     )

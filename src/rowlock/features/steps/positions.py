@@ -37,22 +37,34 @@ class PositionCount(NamedTuple):
     oldest_id: int
     oldest_at: datetime
     """When the oldest was enqueued."""
+    in_workflow: int
+    """The jobs of this name at all positions, also at those that aren't returned."""
 
 
-def count_positions(conn: Connection, db: SqlContext) -> list[PositionCount]:
-    """Count each job at its wait, or else at its latest step. A position can come more than once."""
+def count_positions(conn: Connection, db: SqlContext, limit: int) -> list[PositionCount]:
+    """Count each job at its wait, or else at its latest step. A position can come more than once.
+
+    Each job can have step names of its own. So return only `limit` positions for a job name: the failed ones, then the
+    compensating ones, then the largest.
+    """
     if not fetch(conn, text("SELECT job_id FROM rowlock_step LIMIT 1")):
         return []
-    statement = " UNION ALL ".join(
+    groups = " UNION ALL ".join(
         f"""
 SELECT job, phase, saga, step, max(wait_kind) AS wait_kind, count(*) AS jobs, min(id) AS id, min(created_at) AS oldest
   FROM ({_positions(db, state)}) p WHERE saga NOT IN ('done', 'dropped') GROUP BY job, phase, saga, step"""
         for state in _UNFINISHED
     )
-    now = db.clock.host_now()  # in place of an unreadable time
+    statement = f"""
+SELECT job, phase, saga, step, wait_kind, jobs, id, oldest, in_workflow FROM (
+  SELECT g.*, sum(jobs) OVER (PARTITION BY job) AS in_workflow, row_number() OVER (
+           PARTITION BY job ORDER BY phase IN ('dead', 'blocked') DESC, saga = 'running' DESC, jobs DESC, id) AS place
+    FROM ({groups}) g) ranked
+ WHERE place <= {limit:d}"""
+    now, from_db = db.clock.host_now(), db.dialect.from_db  # now stands in for an unreadable time
     return [
-        PositionCount(Position(*map(as_str, position)), as_str(wait), count, id, db.dialect.from_db(oldest) or now)
-        for *position, wait, count, id, oldest in fetch(conn, text(statement), db.now_params())
+        PositionCount(Position(*map(as_str, position)), as_str(wait), count, id, from_db(oldest) or now, int(total))
+        for *position, wait, count, id, oldest, total in fetch(conn, text(statement), db.now_params())
     ]
 
 

@@ -20,7 +20,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import LIMITED, JobVersion
+from rowlock.store.types import LIMITED, JobVersion, as_str
 
 MAX_FOUND = 5
 """The maximum number of locks or versions that are returned."""
@@ -43,7 +43,7 @@ class HeldLock(NamedTuple):
 
 
 class Parked(NamedTuple):
-    """The due jobs of one wait list."""
+    """The due jobs of a queue that wait for one limit, or for any lock."""
 
     queue: str
     limit: str | None
@@ -103,7 +103,8 @@ def held_locks(
     # Also count jobs that aren't on a wait list yet. Only a claim parks them, and a full worker doesn't claim.
     unparked = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
     c, lists = schema.wait_list.c, dict[str, list[tuple[str, str]]]()
-    for row in conn.execute(select(c.lock_name, c.queue, c.wait_key).where(c.lock_name.is_not(None))):
+    held = select(schema.job.c.lock_name).where(text("state = 'running'"))  # a literal, for the index
+    for row in conn.execute(select(c.lock_name, c.queue, c.wait_key).where(c.lock_name.in_(held))):
         if row.queue in queues:
             lists.setdefault(row.lock_name, []).append((row.queue, row.wait_key))
     found: list[HeldLock] = []
@@ -118,21 +119,18 @@ def held_locks(
 
 
 def parked_jobs(conn: Connection, db: SqlContext, now: datetime) -> list[Parked]:
-    """Return the wait lists that have due jobs, except in paused queues."""
+    """Count the due jobs on wait lists, except in paused queues. Each lock and each value of `per` has its own list."""
     c, found = schema.wait_list.c, list[Parked]()
-    unpaused = select(c.wait_key, c.queue, c.lock_name, c.limit_name).where(
-        c.queue.not_in(select(schema.pause.c.queue))
-    )
-    lists = {row.wait_key: row for row in fetch(conn, unpaused)}
-    statement = text(
-        f"SELECT wait_key, count(*) AS jobs, min(run_at) AS oldest, min(id) AS id FROM {table_of(db, State.PENDING)}"
-        " AND queue = :queue AND wait_key > '' AND run_at <= :now GROUP BY wait_key"
-    )
-    for queue in sorted({row.queue for row in lists.values()}):
-        for row in fetch(conn, statement, {"queue": queue, "now": db.dialect.to_db(now)}):
-            if (waits_for := lists.get(row.wait_key)) is not None:
-                limit = None if waits_for.lock_name else (waits_for.limit_name or "").partition(":")[0]
-                found.append(Parked(queue, limit, row.jobs, db.dialect.from_db(row.oldest) or now, row.id))
+    unpaused = select(c.queue).distinct().where(c.queue.not_in(select(schema.pause.c.queue)))
+    statement = text(f"""
+SELECT CASE WHEN w.lock_name IS NULL THEN {db.dialect.before_colon.format("coalesce(w.limit_name, '')")} END AS cause,
+       sum(p.jobs) AS jobs, min(p.oldest) AS oldest, min(p.id) AS id
+  FROM (SELECT wait_key, count(*) AS jobs, min(run_at) AS oldest, min(id) AS id FROM {table_of(db, State.PENDING)}
+           AND queue = :queue AND wait_key > '' AND run_at <= :now GROUP BY wait_key) p
+  JOIN rowlock_wait_list w ON w.wait_key = p.wait_key GROUP BY 1""")
+    for queue in sorted(conn.scalars(unpaused)):
+        for cause, jobs, oldest, id in fetch(conn, statement, {"queue": queue, "now": db.dialect.to_db(now)}):
+            found.append(Parked(queue, as_str(cause), int(jobs), db.dialect.from_db(oldest) or now, id))
     return found
 
 

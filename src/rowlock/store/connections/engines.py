@@ -136,6 +136,7 @@ def _engine(db: SqlContext, target: Target, rules: PoolRules, *, is_async: bool)
     def direct(template: Engine, pool: PoolRules | None) -> _OwnEngine:
         engine = _recreated(db, template, pool, is_given=given is not None)
         _listen(engine, db, rules, given=given is not None)
+        _avoid_cancel_requests(engine, db)
         if not for_handlers:  # returned connections have no open transaction, so save the pool's ROLLBACK
             engine.pool._reset_on_return = reset_none  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         return engine
@@ -267,6 +268,20 @@ def _listen(engine: Engine, db: SqlContext, rules: PoolRules, *, given: bool) ->
         event.listen(engine, "connect", detect_pooler, insert=True)
     if for_handlers and db.dialect.one_writer:  # sqlite3 would delay BEGIN until the first write
         event.listen(engine, "begin", begin)
+
+
+def _avoid_cancel_requests(engine: Engine, db: SqlContext) -> None:
+    """Send no cancel request until a connection is known to have no pooler. The query that asks can time out, too."""
+
+    def before_setup(dbapi_connection: Any, _record: Any) -> None:
+        db.dialect.connector.allow_cancel_requests(dbapi_connection, allowed=False)
+
+    def after_setup(dbapi_connection: Any, _record: Any) -> None:
+        if not db.pooler:
+            db.dialect.connector.allow_cancel_requests(dbapi_connection, allowed=True)
+
+    event.listen(engine, "connect", before_setup, insert=True)
+    event.listen(engine, "connect", after_setup)
 
 
 def _server_kind(engine: Engine, db: SqlContext, dbapi_connection: Any) -> str:

@@ -60,6 +60,8 @@ class Dialect(ABC):
     """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
     time_columns: ClassVar[TimeColumns] = TimeColumns()  # SQL for timestamp columns in users' tables
+    before_colon: ClassVar[str]
+    """The SQL for the text `{0}` up to its first colon, or for all of it if it has none."""
     due_hint: ClassVar[str] = ""
     """The index hint for queries on pending jobs. It follows the table name."""
     version_hint: ClassVar[str] = ""

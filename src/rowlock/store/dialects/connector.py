@@ -121,6 +121,9 @@ class ConnectorHooks(ABC):
         """Detect a pooler on a new connection. If there is one, set `db.pooler` and disable prepared statements."""
         raise NotImplementedError
 
+    def allow_cancel_requests(self, connection: Any, *, allowed: bool) -> None:  # noqa: B027 - optional hook
+        """Stop the driver from asking the server to cancel an interrupted statement, or undo that."""
+
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
         """Begin a transaction behind a pooler, with the settings of `on_connect`."""
         raise NotImplementedError

@@ -15,7 +15,7 @@ from rowlock.errors import ArgumentError
 from rowlock.features.batches import sql as batch_store
 from rowlock.features.debounce.successors import arguments_after
 from rowlock.features.steps.codecs import signal_type
-from rowlock.features.steps.inspection import JobSteps, of_job
+from rowlock.features.steps.inspection import MAX_SIGNALS, JobSteps, of_job
 from rowlock.features.steps.operations import Steps
 from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
@@ -58,8 +58,8 @@ class OpenWait(NamedTuple):
     """Tells this wait from the job's other waits for the same signal."""
 
 
-SHOWN_STEPS = 200
-"""The number of a job's latest steps that its page lists."""
+SHOWN = 200
+"""The length of each list on a job's page. One more row is read, to know whether a list is cut."""
 _BUTTONS = {"null": {"null": ""}, "bool": {"true": ": yes", "false": ": no"}}
 """The types of signals that need no text field, with each value and the end of its button's label."""
 
@@ -107,7 +107,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
     record = visible_record(page.access, found)
     why = records.explain(id, error_text=page.access.payloads, database=page.database)
     summary, details = explained(visible_explanation(page.access, why), record)
-    attempts = records.attempts(id, limit=100, database=page.database)
+    attempts = records.attempts(id, limit=SHOWN + 1, database=page.database)
     stored: dict[str, str] = {}
     if page.param("show") and not page.access.payloads:
         raise HTTPException(
@@ -120,7 +120,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
             stored["Result"] = readable(result)
         if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
             stored["Arguments of its successor"] = readable(newer)
-    saved = page.db.run(of_job, id, values=bool(stored))
+    saved = page.db.run(of_job, id, values=bool(stored), limit=SHOWN + 1)
     now = page.db.run(database_now)
     phase = phase_of(record, now)
     # Replaying a job that this program can't run would only block it again.
@@ -150,7 +150,9 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
-        timeline=sorted(saved.steps, key=lambda step: step.started_at)[-SHOWN_STEPS:],
+        timeline=sorted(saved.steps, key=lambda step: step.started_at)[-SHOWN:],
+        shown=SHOWN,
+        max_signals=MAX_SIGNALS,
         signals={name: type for name, type in types.items() if type not in _BUTTONS},
         signal_buttons={name: _BUTTONS[type] for name, type in types.items() if type in _BUTTONS},
         wait=_open_wait(found, saved, now),
@@ -159,7 +161,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         limit=from_ms(record.timeout_ms),
         headers=headers(record),
         task_id=task_id(found),
-        batches=page.db.run(batch_store.of_record, id),
+        batches=page.db.run(batch_store.of_record, id, SHOWN + 1),
         actions=actions,
         cannot_run=cannot_run,
         can_resume=can_resume,

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
-from rowlock.store.dialects.postgresql import connecting
+from rowlock.store.dialects.postgresql import cancel_requests, connecting
 from rowlock.store.dialects.postgresql.session import (
     disable_prepared_statements,
     returns_row,
@@ -64,6 +64,11 @@ SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity
 _IDLING = dict.fromkeys(
     ("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"), f"{LONGEST_HOLD_S}s"
 ) | {"tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5", "tcp_keepalives_count": "3"}
+
+# No cancel request goes through a pooler, so the server itself must notice that a statement has lost its client.
+# PostgreSQL 13 lacks the setting, and some other systems refuse it.
+_WATCH_CLIENT = """CASE WHEN version() ~ 'linux' AND current_setting('client_connection_check_interval', true) = '0'
+ THEN set_config('client_connection_check_interval', '1s', true) END"""
 
 
 def _of_handlers(overrides: Mapping[str, str], *, local: bool) -> str:
@@ -131,6 +136,9 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     def detect_pooler(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, "SELECT 1")
 
+    def allow_cancel_requests(self, connection: Any, *, allowed: bool) -> None:
+        cancel_requests.allow(connection, allowed=allowed)
+
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
         statements = [
             "BEGIN ISOLATION LEVEL READ COMMITTED",
@@ -141,7 +149,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
             conn.exec_driver_sql(statement)
 
     session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
-    handler_session: ClassVar[str | None] = _of_handlers({}, local=True)
+    handler_session: ClassVar[str | None] = f"{_of_handlers({}, local=True)}, {_WATCH_CLIENT}"
     end_silent_sessions: ClassVar[str | None] = _END_SILENT
 
     def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str:

@@ -39,6 +39,7 @@ class SQLite(Dialect):
 
     name: ClassVar[str] = "sqlite"
     label: ClassVar[str] = "SQLite"
+    before_colon: ClassVar[str] = "substr({0}, 1, instr({0} || ':', ':') - 1)"
     max_batch: ClassVar[int] = 500
     version_hint: ClassVar[str] = "INDEXED BY rowlock_job_version"
     one_writer: ClassVar[bool] = True

@@ -1,0 +1,41 @@
+"""Keep a driver from sending a cancel request when its statement is interrupted. The connection is closed instead.
+
+PgBouncer 1.18 exits if a client goes away before its cancel request is answered. Waiting for the answer isn't enough,
+because a process can end at any time. Neither driver has an option for this. psycopg2 sends no such request.
+"""
+
+from __future__ import annotations
+
+import sys
+from asyncio import CancelledError
+from functools import cache, partial
+from typing import Any
+
+
+def allow(connection: Any, *, allowed: bool) -> None:
+    """Turn the cancel requests of a DBAPI connection off, or on again."""
+    raw: Any = getattr(connection, "driver_connection", connection)
+    if hasattr(raw, "_cancel_current_command"):  # asyncpg's connections have slots, so only a class can replace it
+        raw.__class__ = raw.__class__.__base__ if allowed else _terminating(raw.__class__)
+    elif hasattr(raw, "_try_cancel") and allowed:
+        del raw._try_cancel  # noqa: SLF001
+    elif hasattr(raw, "_try_cancel"):
+        raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
+
+
+def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
+    """Raise the interrupt that psycopg is handling, so that it doesn't wait for the statement's end either."""
+    if isinstance(error := sys.exception(), CancelledError | KeyboardInterrupt | SystemExit):
+        raise error
+    return try_cancel(**options)  # a handler has left a stream or a COPY early, and still needs its connection
+
+
+@cache
+def _terminating(base: type) -> type:
+    def terminate(raw: Any, *_waiters: object) -> None:
+        if raw._config.command_timeout:  # noqa: SLF001 - asyncpg can raise that timeout only on an open connection
+            raw._loop.call_soon(raw.terminate)  # noqa: SLF001
+        else:
+            raw.terminate()
+
+    return type(base.__name__, (base,), {"__slots__": (), "_cancel_current_command": terminate})
