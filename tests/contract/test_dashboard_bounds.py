@@ -96,7 +96,5 @@ def test_twice_the_data_is_read_in_as_many_rows(  # contract: D8
     assert counts[ProblemKind.HELD_LOCK] == 1
     assert f"50 of {2 * EACH} jobs" in ada.text("/workflows")
     page = ada.text(f"/jobs/{shared}")
-    assert (page.count("Only "), page.count("and more")) == (
-        4,
-        2,
-    )  # steps, values, signals, attempts; parents and batches
+    assert page.count("Only ") == 4  # steps, values, signals and attempts
+    assert page.count("and more") == 3  # parents, batches, and the open batches

@@ -30,6 +30,9 @@ from rowlock.worker.feature import Feature, ServiceContext
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
 
+MAX_NAMED = 10
+"""The number of batches that an explanation names."""
+
 
 class BatchesFeature(Feature):
     """The feature that tracks which jobs belong to a batch, and ends finished batches."""
@@ -66,9 +69,10 @@ class BatchesFeature(Feature):
 
     @override
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
-        if state is not State.BLOCKED or not (ids := sql.open_of(conn, job_id)):
+        if state is not State.BLOCKED or not (ids := sql.open_of(conn, job_id, MAX_NAMED + 1)):
             return None
-        clause = f"until it is replayed or purged, it keeps batch {', '.join(map(str, ids))} open"
+        ids, more = ids[:MAX_NAMED], " and more" if ids[MAX_NAMED:] else ""
+        clause = f"until it is replayed or purged, it keeps batch {', '.join(map(str, ids))}{more} open"
         return clause, {"keeps_open": ids}
 
     @override

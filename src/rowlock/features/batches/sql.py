@@ -426,10 +426,10 @@ def of_record(conn: Connection, _db: SqlContext, record: int, limit: int) -> lis
     return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch).limit(limit)).scalars())
 
 
-def open_of(conn: Connection, record: int) -> list[int]:
-    """Return the open batches that a job belongs to."""
+def open_of(conn: Connection, record: int, limit: int) -> list[int]:
+    """Return the first open batches that a job belongs to."""
     batch, member = schema.batch.c, schema.batch_job.c
-    wanted = select(batch.id).join(schema.batch_job, member.batch == batch.id).order_by(batch.id)
+    wanted = select(batch.id).join(schema.batch_job, member.batch == batch.id).order_by(batch.id).limit(limit)
     return list(conn.execute(wanted.where(member.job_id == record, batch.ended_at.is_(None))).scalars())
 
 

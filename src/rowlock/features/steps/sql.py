@@ -269,7 +269,8 @@ def failures_to_force(conn: Connection, id: int) -> tuple[list[Any], list[str], 
     job, given_up = schema.job.c, [each.value for each in transitions.GIVEN_UP]
     found = select(_s.name, _s.kind, _s.status, _s.number, _s.in_order, _s.saved_at).order_by(_s.number, _s.name)
     found = found.where(job.id == id, job.id == _s.job_id, func.coalesce(job.compensation, "").not_in(given_up))
-    rows = fetch(conn, found)
+    any_step = schema.step.alias("any_step").c
+    rows = fetch(conn, found.where(select(1).where(any_step.job_id == id, any_step.status == "failed").exists()))
     steps = [row for row in rows if row.kind not in {PUBLISHED, START, FATAL} and row.status != StepStatus.CANCELLED]
     if not (failures := [step for step in steps if step.status == StepStatus.FAILED]):
         return [], [], False
