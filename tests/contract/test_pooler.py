@@ -402,7 +402,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
             logins.append(proxy.logins)
             interrupt()
 
-        async def sleep() -> None:
+        async def run_statement() -> None:
             async with handlers.aopen(None, 30, 600) as transaction:
                 await greenlet_spawn(transaction.sync.exec_driver_sql, SLEEP)
 
@@ -413,7 +413,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
             with pytest.raises(KeyboardInterrupt), handlers.open(None, 600) as transaction:
                 transaction.sync.exec_driver_sql(SLEEP)
         else:
-            task = asyncio.create_task(sleep())
+            task = asyncio.create_task(run_statement())
             await asyncio.to_thread(once_asleep, partial(task.get_loop().call_soon_threadsafe, task.cancel))
             with pytest.raises(asyncio.CancelledError):
                 await task
