@@ -168,10 +168,10 @@ def _overload(options: argparse.Namespace, results: Results) -> bool:
     options.out.with_suffix(".overload.svg").write_text(overload.chart(figures), encoding="utf-8")
     if options.quick:  # its pause is shorter than any timeout, so it proves no aim
         return True
-    rates = [cell.rate for cell in cells if cell.library == "rowlock" and cell.workers == 1]
-    verdicts = [(rate, *each) for rate in rates for each in overload.verdicts(figures, rate)]
-    for rate, verdict, text in verdicts:
-        print(f"{verdict:<8}one worker, {rate:>3} requests a second: {text}")
+    ours = [cell for cell in cells if cell.library == "rowlock"]
+    verdicts = [(cell, *each) for cell in ours for each in overload.verdicts(figures, cell.workers, cell.rate)]
+    for cell, verdict, text in verdicts:
+        print(f"{verdict:<8}workers {cell.workers}, {cell.rate:>3} requests a second: {text}")
     return all(verdict != "MISSED" for _, verdict, _ in verdicts)
 
 

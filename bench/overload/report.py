@@ -12,6 +12,8 @@ from bench.results import read
 RATES = (100, 30, 15, 8)
 WORKERS = (1, 3)
 MIN_SHARE = 0.9
+FLEET_SHARES = {100: 1, 30: 1, 15: 2, 8: 2}
+"""For each rate, how many times the jobs of as many Procrastinate workers several workers must finish."""
 MAX_LOGINS_PER_MINUTE = 2
 Figures = dict[tuple[str, int, int], dict[str, Any]]
 """The results by library, workers and rate."""
@@ -22,16 +24,25 @@ def latest(results: Path, *, quick: bool = False) -> Figures:
     return {(row["of"]["library"], row["of"]["workers"], row["of"]["rate"]): row for row in rows}
 
 
-def verdicts(figures: Figures, rate: int) -> list[tuple[str, str]]:
-    """Return "met", "MISSED" or "unknown" for each aim of one worker, with a description."""
-    ours, peer = figures["rowlock", 1, rate], figures.get(("procrastinate", 1, rate))
-    share = f"at least {MIN_SHARE:.0%} of Procrastinate's jobs: {ours['jobs']} to {peer['jobs'] if peer else '?'}"
-    logins = ours["logins_per_minute"]
-    aims = {
-        share: peer and ours["jobs"] >= MIN_SHARE * peer["jobs"],
+def verdicts(figures: Figures, workers: int, rate: int) -> list[tuple[str, str]]:
+    """Return "met", "MISSED" or "unknown" for each aim of one of Rowlock's cells, with a description."""
+    ours = figures["rowlock", workers, rate]
+
+    def at_least(share: float, whose: str, cell: tuple[str, int, int]) -> dict[str, bool | None]:
+        other = figures.get(cell)
+        text = f"at least {share:.0%} of {whose} jobs: {ours['jobs']} to {other['jobs'] if other else '?'}"
+        return {text: ours["jobs"] >= share * other["jobs"] if other else None}
+
+    if workers == 1:
+        logins = ours["logins_per_minute"]
+        aims = at_least(MIN_SHARE, "Procrastinate's", ("procrastinate", 1, rate))
+        aims[f"at most {MAX_LOGINS_PER_MINUTE} logins a minute: {logins:g}"] = logins <= MAX_LOGINS_PER_MINUTE
+    else:
+        aims = at_least(FLEET_SHARES[rate], "Procrastinate's", ("procrastinate", workers, rate))
+        aims |= at_least(1, "one worker's", ("rowlock", 1, rate))
+    aims |= {
         f"no duplicate: {ours['duplicates']}": not ours["duplicates"],
         f"no dead or unfinished job: {ours['dead']} and {ours['unfinished']}": not ours["dead"] + ours["unfinished"],
-        f"at most {MAX_LOGINS_PER_MINUTE} logins a minute: {logins:g}": logins <= MAX_LOGINS_PER_MINUTE,
     }
     return [({True: "met", False: "MISSED", None: "unknown"}[is_met], text) for text, is_met in aims.items()]
 

@@ -158,6 +158,27 @@ def test_a_missed_aim_fails_the_overload_part(tmp_path: Path, change: dict[str, 
     assert done.returncode == done.stdout.count("MISSED") == len(change), done.stderr
 
 
+@pytest.mark.parametrize(
+    ("rate", "alone", "peer", "change", "missed"),
+    [
+        (8, 200, 100, {}, 0),
+        (8, 201, 100, {}, 1),
+        (8, 200, 101, {}, 1),
+        (15, 200, 101, {}, 1),
+        (30, 200, 200, {}, 0),
+        (30, 200, 201, {}, 1),
+        (8, 200, 100, {"duplicates": 1, "dead": 1}, 2),
+    ],
+)
+def test_the_aims_of_three_workers(rate: int, alone: int, peer: int, change: dict[str, int], missed: int) -> None:
+    figures = {
+        ("rowlock", 3, rate): {"jobs": 200, "duplicates": 0, "dead": 0, "unfinished": 0} | change,
+        ("rowlock", 1, rate): {"jobs": alone},
+        ("procrastinate", 3, rate): {"jobs": peer},
+    }
+    assert [verdict for verdict, _ in overload.verdicts(figures, 3, rate)].count("MISSED") == missed
+
+
 @pytest.mark.slow
 def test_sizing_measures_cpu_and_log_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests"))

@@ -22,6 +22,7 @@ from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.connector import EngineRecipe
 from rowlock.store.driver import direct
 from rowlock.store.driver.interrupts import abort
+from rowlock.store.driver.round_trip import RoundTrip
 from rowlock.store.driver.trust import Trust
 from rowlock.store.types import JOINED, SYSTEM, Backlogs, Clock
 from rowlock.store.wakeups import NotifyThrottle
@@ -88,6 +89,7 @@ class SqlContext:
         """For each queue, the monotonic time until which polls skip wait lists, because the last poll found none."""
         self.skip_limit_lock_until = 0.0
         """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
+        self.round_trip = RoundTrip()
         self.trust = Trust()
         self.pinned_recipe: EngineRecipe | None = None
         """How sync engines connect, if that must not follow the working directory and the environment."""
@@ -120,7 +122,7 @@ class SqlContext:
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""
         self._tenants.add(other)
-        other.main, other.trust = self, self.trust
+        other.main, other.trust, other.round_trip = self, self.trust, self.round_trip
         other.use_server_dialect(self.dialect)
 
     def use_server_dialect(self, dialect: Dialect) -> None:

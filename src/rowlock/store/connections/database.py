@@ -163,7 +163,7 @@ class Database(SqlContext):
             features=self.features,
             schema=self.schema,
         )
-        copy.trust = self.trust
+        copy.trust, copy.round_trip = self.trust, self.round_trip
         return copy
 
     # --- running functions of the store -------------------------------------------------------------------

@@ -24,6 +24,7 @@ from rowlock.store.connections.lines import current_query
 from rowlock.store.connections.patience import may_keep_waiting
 from rowlock.store.driver import sockets
 from rowlock.store.driver.interrupts import close_briefly, interrupt_in
+from rowlock.store.driver.round_trip import Spacing
 from rowlock.store.driver.trust import Trust
 from rowlock.store.driver_errors import connect_error, pool_is_full
 from rowlock.store.sql_context import SqlContext
@@ -31,8 +32,10 @@ from rowlock.store.sql_context import SqlContext
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones.
 
-It is also how long a server counts as writable after it has said so.
+It is also how long a server counts as writable after it has said so. A worker waits longer on a slow server.
 """
+POOLER_REQUESTS = 3
+"""Behind a pooler, a query takes at least this many requests, because it needs a transaction."""
 KEEP_FACTOR, MAX_KEEP_S = 10, 10.0
 """A host's process keeps a connection this many times as long as its login took, to spare a slow server the next."""
 MAX_IDLE_S = 60.0
@@ -221,8 +224,12 @@ class PacedPool(Pool):
 
     def is_good(self, entry: ConnectionPoolEntry) -> bool:
         """Return whether a connection that was used before can be used again without a check."""
-        is_fresh = entry.info[USED_AT] > max(self._db.trust.lost_at, monotonic() - IDLE_BEFORE_CHECK)
+        is_fresh = entry.info[USED_AT] > max(self._db.trust.lost_at, monotonic() - self._check_s)
         return is_fresh and self._keeps(entry) and not self._may_be_read_only(entry)
+
+    @property
+    def _check_s(self) -> float:
+        return self._db.round_trip.spaced(Spacing.CHECK if self._rules.for_worker else Spacing.NONE, IDLE_BEFORE_CHECK)
 
     def _keeps(self, entry: ConnectionPoolEntry) -> bool:
         times = self.opened_at[entry], entry.info[USED_AT]
@@ -240,7 +247,7 @@ class PacedPool(Pool):
         """
         if self._rules.for_handlers or self._db.pooler or self._db.dialect.connector.read_only_query is None:
             return False
-        return monotonic() - entry.info.get(WRITABLE_AT, -inf) >= IDLE_BEFORE_CHECK
+        return monotonic() - entry.info.get(WRITABLE_AT, -inf) >= self._check_s
 
     def _passes_check(self, entry: ConnectionPoolEntry) -> bool:
         """Return whether a connection can be used. If not, close it."""
@@ -274,9 +281,14 @@ class PacedPool(Pool):
         cursor.execute(self._db.dialect.connector.read_only_query)
         (is_read_only,) = cursor.fetchone()
         cursor.close()
+        self._db.round_trip.is_read_only = bool(is_read_only)
         if not is_read_only:
             entry.info[WRITABLE_AT] = monotonic()
         return not is_read_only
+
+    def note_answer(self, took_s: float) -> None:
+        """Record how long a worker's query took."""
+        self._db.round_trip.note_answer(took_s / POOLER_REQUESTS if self._db.pooler else took_s)
 
     def note_no_answer(self, info: dict[Any, Any]) -> None:
         """Record that a connection's request has timed out or failed. A worker's timeout counts for all pools."""
