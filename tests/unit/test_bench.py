@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import shutil
@@ -170,7 +171,11 @@ def test_a_missed_aim_fails_the_overload_part(tmp_path: Path, change: dict[str, 
         (8, 200, 100, {"duplicates": 1, "dead": 1}, 2),
     ],
 )
-def test_the_aims_of_three_workers(rate: int, alone: int, peer: int, change: dict[str, int], missed: int) -> None:
+def test_the_aims_of_three_workers(
+    rate: int, alone: int, peer: int, change: dict[str, int], missed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(ROOT)
+    overload = importlib.import_module("bench.overload.report")
     figures = {
         ("rowlock", 3, rate): {"jobs": 200, "duplicates": 0, "dead": 0, "unfinished": 0} | change,
         ("rowlock", 1, rate): {"jobs": alone},

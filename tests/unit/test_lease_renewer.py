@@ -79,6 +79,25 @@ async def test_due_leases_are_renewed_in_bulk_and_the_rest_verified_in_one_read(
     await holds.end()
 
 
+async def test_a_slow_server_gets_fewer_checks_but_each_renewal() -> None:
+    """contract: L4, K3"""
+    holds = Holds()
+    holds.db.round_trip.seconds, holds.kept.pace_s = 1.0, 0.01
+    checked, due = await holds.begin(10.0, 10.0)
+    task = asyncio.create_task(holds.kept.run())
+    for count in (1, 2):
+        await wait_until_async(lambda: holds.db.called("verify_holds"))
+        due.renewed_at = monotonic() - 25
+        await wait_until_async(lambda count=count: len(holds.db.called("renew")) == count, 4)
+    assert len(holds.db.called("verify_holds")) == 1
+    holds.db.round_trip.note_answer(0.001)
+    await wait_until_async(lambda: len(holds.db.called("verify_holds")) > 1)
+    assert not checked.lost
+    holds.kept.stop()
+    await task
+    await holds.end()
+
+
 async def test_each_job_of_a_round_has_its_own_lease_and_its_own_answer() -> None:
     """contract: L4, L3"""
     holds = Holds()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import selectors
 from typing import Any
 
 import pytest
@@ -17,19 +16,10 @@ from rowlock.worker.monitoring.health import STUCK_S, Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.timeouts import end_all
 from support.scripted import ScriptedDatabase
+from support.simulated_time import SimulatedTime
 from support.waiting import wait_until_async
 
 POLL_S = 0.25
-
-
-class SimulatedTime(selectors.SelectSelector):
-    """A selector that moves a clock instead of waiting."""
-
-    now = 0.0
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        self.now += timeout or 0.0
-        return []
 
 
 class Idle(background_service.Service):

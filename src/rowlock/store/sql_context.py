@@ -89,8 +89,7 @@ class SqlContext:
         """For each queue, the monotonic time until which polls skip wait lists, because the last poll found none."""
         self.skip_limit_lock_until = 0.0
         """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
-        self.round_trip = RoundTrip()
-        self.trust = Trust()
+        self.trust, self.round_trip = Trust(), RoundTrip()
         self.pinned_recipe: EngineRecipe | None = None
         """How sync engines connect, if that must not follow the working directory and the environment."""
         self.max_idle_s: float | None = None

@@ -1,0 +1,163 @@
+"""The measured round trip, and how it spaces the rounds of services. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from rowlock.store.driver import round_trip
+from rowlock.store.driver.round_trip import RoundTrip, Spacing
+from rowlock.store.probes import Probe
+from rowlock.worker import background_service
+from rowlock.worker.maintenance import poller
+from rowlock.worker.monitoring import health
+from rowlock.worker.monitoring.events import Events, Hooks
+from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+from rowlock.worker.timeouts import end_all
+from support.scripted import ScriptedDatabase
+from support.simulated_time import SimulatedTime
+
+POLL_S = 0.25
+Run = Callable[[Coroutine[Any, Any, None]], None]
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimulatedTime:
+    clock = SimulatedTime()
+    for module in (round_trip, background_service, poller):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+    return clock
+
+
+@pytest.fixture
+def run(clock: SimulatedTime, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    loop = asyncio.SelectorEventLoop(clock)
+    monkeypatch.setattr(loop, "time", lambda: clock.now)
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        yield runner.run
+
+
+def answer(trip: RoundTrip, clock: SimulatedTime, *times_s: float) -> None:
+    for took_s in times_s:
+        clock.now += took_s
+        trip.note_answer(took_s)
+
+
+@pytest.mark.parametrize(
+    ("took_s", "poll_s", "check_s"), [(0.001, POLL_S, POLL_S), (0.099, POLL_S, POLL_S), (0.2, 1, 6), (9, 5, 30)]
+)
+def test_periods_grow_only_on_a_slow_server(clock: SimulatedTime, took_s: float, poll_s: float, check_s: float) -> None:
+    # contract: K3
+    trip = RoundTrip()
+    answer(trip, clock, *[took_s] * round(30 / max(took_s, 0.05)))
+    assert [trip.spaced(each, POLL_S) for each in Spacing] == [POLL_S, poll_s, check_s]
+    answer(trip, clock, 0.001)
+    assert [trip.spaced(each, POLL_S) for each in Spacing] == [POLL_S] * 3
+
+
+def test_slow_answers_beside_fast_ones_space_nothing(clock: SimulatedTime) -> None:  # contract: K3
+    trip = RoundTrip()
+    for took_s in [0.001, 2, 2, 2] * 20:
+        answer(trip, clock, took_s)
+        assert trip.spaced(Spacing.CHECK) == 0
+
+
+@pytest.mark.parametrize("fast_answers", range(12))
+def test_the_answers_that_one_stall_has_delayed_space_nothing(clock: SimulatedTime, fast_answers: int) -> None:
+    # contract: K3
+    trip = RoundTrip()
+    for _ in range(fast_answers):
+        clock.now += 2
+        trip.note_answer(0.001)
+    clock.now += 60
+    for _ in range(12):
+        trip.note_answer(60)
+        assert trip.spaced(Spacing.CHECK) == 0
+
+
+class Busy(background_service.Service):
+    """A service that always finds work."""
+
+    failure: Exception | None = None
+
+    def __init__(self, db: Any, spacing: Spacing) -> None:
+        super().__init__(db, ServiceHealth(Outage(db, Events(Hooks())), health.Beat("busy")))
+        self.spacing = spacing
+        self.rounds: list[float] = []
+
+    def probe(self) -> Probe:
+        return Probe(["SELECT now()"])
+
+    async def work(self) -> float:
+        self.rounds.append(asyncio.get_running_loop().time())
+        if self.failure:
+            raise self.failure
+        return POLL_S
+
+    def gaps(self) -> list[float]:
+        """Return the seconds between the rounds since the last call."""
+        rounds, self.rounds = self.rounds, self.rounds[-1:]
+        return [later - earlier for earlier, later in pairwise(rounds)]
+
+
+def slow_database() -> Any:
+    db = ScriptedDatabase(seconds_until_work=lambda probes: [0.0] * len(probes))
+    db.round_trip.seconds = 1.0
+    return db
+
+
+@pytest.mark.parametrize("has_poller", [False, True])
+@pytest.mark.parametrize(("spacing", "gap_s"), [(Spacing.POLL, 5), (Spacing.CHECK, 30)])
+def test_a_service_is_spaced_until_the_server_recovers(
+    run: Run, spacing: Spacing, gap_s: int, has_poller: bool
+) -> None:
+    # contract: K3
+    db = slow_database()
+    service = Busy(db, spacing)
+    shared = poller.Poller(db, Busy(db, spacing).health, [service] if has_poller else [], poll_s=POLL_S)
+
+    async def story() -> None:
+        tasks = [asyncio.create_task(each.run()) for each in (service, shared)]
+        await asyncio.sleep(92)
+        gaps = service.gaps()[-(92 // gap_s) :]  # the first poll isn't spaced
+        assert gaps == pytest.approx([gap_s] * (92 // gap_s))
+        db.round_trip.note_answer(0.001)  # in the middle of a long pause
+        await asyncio.sleep(2)
+        assert len(service.gaps()) >= 3
+        await end_all(tasks)
+
+    run(story())
+
+
+def test_work_and_retries_are_not_spaced(run: Run) -> None:  # contract: K2 K3
+    service = Busy(slow_database(), Spacing.CHECK)
+
+    async def story() -> None:
+        task = asyncio.create_task(service.run())
+        await asyncio.sleep(1)
+        service.failure = OSError()
+        service.wake()
+        await asyncio.sleep(1)
+        woken, *retries = service.gaps()
+        assert (woken, len(retries)) == (1, 4)
+        await end_all([task])
+
+    run(story())
+
+
+def test_a_spaced_service_stays_healthy(run: Run, clock: SimulatedTime, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: H1
+    monkeypatch.setattr(health, "time", type("time", (), {"monotonic": lambda: clock.now, "time": lambda: clock.now}))
+    service = Busy(slow_database(), Spacing.CHECK)
+
+    async def story() -> None:
+        task = asyncio.create_task(service.run())
+        await asyncio.sleep(29)
+        assert (len(service.rounds), service.health.beat.report()["working"]) == (1, True)
+        await end_all([task])
+
+    run(story())
