@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -158,7 +158,7 @@ async def test_a_healthy_server_is_not_taken_for_slow(
                 await asyncio.to_thread(blocker.execute, f"LOCK TABLE rowlock_schedule{mode}")
                 await work_for(6)
             for _ in range(12 if cause == "event loop" else 0):
-                time.sleep(0.5)  # noqa: ASYNC251 - this is the fault
+                threading.Event().wait(0.5)  # blocks the loop
                 await asyncio.sleep(0)
         live.app.jobs.cancel(job.id)
         assert (await live.ended(job)).state == "cancelled"

@@ -26,6 +26,7 @@ MAY_SLEEP = (
     "tests/support/schedulers.py",
     "tests/support/pictures.py",  # the bars of steps need a length
     "tests/unit/test_poller.py",  # on a simulated clock
+    "tests/unit/test_round_trip.py",  # the same
 )
 
 
