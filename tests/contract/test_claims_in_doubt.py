@@ -16,6 +16,7 @@ from rowlock import App, Context
 from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.store.connections.lines import current_query
+from rowlock.store.driver.round_trip import RoundTrip
 from rowlock.store.jobs import leases
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.protocols import Skip
@@ -271,7 +272,7 @@ async def test_a_slower_server_gets_fewer_searches_and_they_end_after_a_lease(
 
     monkeypatch.setattr(doubts, "monotonic", lambda: sum(spent))
     monkeypatch.setattr(doubts, "asyncio", Mock(wraps=asyncio, sleep=AsyncMock(side_effect=spent.append)))
-    slots = Mock(db=Mock(aread=read, within=asyncio.timeout))
+    slots = Mock(db=Mock(aread=read, within=asyncio.timeout, round_trip=RoundTrip()))
     claims = doubts.ClaimsInDoubt(slots, Mock(timeout_s=10), Mock(lease_range_s=(60, 60)))
     for ticket in ClaimTicket(), ClaimTicket():
         ticket.is_used = True
