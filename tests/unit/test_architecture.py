@@ -25,6 +25,7 @@ MAY_SLEEP = (
     "tests/support/django_project/shop/tasks.py",  # the handlers of a kill test
     "tests/support/schedulers.py",
     "tests/unit/test_poller.py",  # on a simulated clock
+    "tests/unit/test_round_trip.py",  # the same
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import shutil
@@ -156,6 +157,31 @@ def test_a_missed_aim_fails_the_overload_part(tmp_path: Path, change: dict[str, 
             print(json.dumps({"database": "postgresql", "part": "overload", "of": of, **row}), file=file)
     done = bench(tmp_path, "overload", "--resume", "--workers=1", "--rate=8", PYTHONPATH=str(ROOT / "tests"))
     assert done.returncode == done.stdout.count("MISSED") == len(change), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("rate", "alone", "peer", "change", "missed"),
+    [
+        (8, 200, 100, {}, 0),
+        (8, 201, 100, {}, 1),
+        (8, 200, 101, {}, 1),
+        (15, 200, 101, {}, 1),
+        (30, 200, 200, {}, 0),
+        (30, 200, 201, {}, 1),
+        (8, 200, 100, {"duplicates": 1, "dead": 1}, 2),
+    ],
+)
+def test_the_aims_of_three_workers(
+    rate: int, alone: int, peer: int, change: dict[str, int], missed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(ROOT)
+    overload = importlib.import_module("bench.overload.report")
+    figures = {
+        ("rowlock", 3, rate): {"jobs": 200, "duplicates": 0, "dead": 0, "unfinished": 0} | change,
+        ("rowlock", 1, rate): {"jobs": alone},
+        ("procrastinate", 3, rate): {"jobs": peer},
+    }
+    assert [verdict for verdict, _ in overload.verdicts(figures, 3, rate)].count("MISSED") == missed
 
 
 @pytest.mark.slow
