@@ -33,8 +33,8 @@ from rowlock.errors import (
     DatabaseUnavailable,
     DeclarationError,
     EncodeError,
-    SchemaTooNew,
     SettingsError,
+    TablesTooNew,
     TransactionMisuse,
 )
 from rowlock.model.error_text import frames_of
@@ -102,7 +102,7 @@ def test_the_first_delay_is_refused_after_a_breaking_migration(shop: Shop, engin
     # contract: S1
     with engine.begin() as conn:
         conn.exec_driver_sql("INSERT INTO rowlock_meta VALUES ('breaking:next', 'done')")
-    with pytest.raises(SchemaTooNew):
+    with pytest.raises(TablesTooNew):
         shop.task()(get).delay(0)
 
 

@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup
-from rowlock.errors import DatabaseUnavailable, NotMigrated, SchemaTooNew
+from rowlock.errors import DatabaseUnavailable, NotMigrated, TablesTooNew
 from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import meta, sequences
@@ -206,7 +206,7 @@ def test_a_database_without_queues_is_not_swept_after_a_breaking_migration(
         upgrade(db := app.databases["telemetry"], breaking=True)
         [worker] = serve.workers(app)
         [sweeper] = (each for each in worker._feature_services if each.db is db)
-        with pytest.raises(SchemaTooNew):
+        with pytest.raises(TablesTooNew):
             asyncio.run_coroutine_threadsafe(sweeper.sweep(), worker._resources.loop).result(BOUND)
 
 
@@ -235,10 +235,10 @@ async def test_every_kind_of_first_write_is_refused_after_a_breaking_migration(
         joined,
         batch,
     ):
-        with pytest.raises(SchemaTooNew):
+        with pytest.raises(TablesTooNew):
             write()
     for awrite in (ping.aenqueue, lambda: app.queues.apause("default")):
-        with pytest.raises(SchemaTooNew):
+        with pytest.raises(TablesTooNew):
             await awrite()
     await app.aclose()
     assert not app.jobs.list().items

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 
 from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, RowLock
-from rowlock.errors import EnqueueBusy, SettingsError, StartRefused
+from rowlock.errors import DatabaseBusy, SettingsError, StartRefused
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.worker.attempts.stray_tasks import current

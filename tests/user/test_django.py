@@ -84,10 +84,10 @@ def test_tables_that_do_not_fit_are_refused(tmp_path: Path) -> None:  # contract
         """
         import pytest
         from django.db import connection
-        from rowlock.errors import NotMigrated, SchemaTooNew
+        from rowlock.errors import NotMigrated, TablesTooNew
         connection.cursor().execute("INSERT INTO rowlock_meta VALUES ('breaking:next', 'done')")
-        pytest.raises(SchemaTooNew, tasks.echo.enqueue, "refused")
-        pytest.raises(SchemaTooNew, app.queues.pause, "default")
+        pytest.raises(TablesTooNew, tasks.echo.enqueue, "refused")
+        pytest.raises(TablesTooNew, app.queues.pause, "default")
         connection.cursor().execute("DELETE FROM rowlock_meta WHERE name = 'breaking:next'")
         connection.cursor().execute("DROP TABLE rowlock_result")
         with pytest.raises(NotMigrated, match="rowlock_result"), app.worker_thread():

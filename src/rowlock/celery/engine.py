@@ -22,7 +22,7 @@ from rowlock.celery.heartbeats import Heartbeats
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.task_jobs import COMMAND
 from rowlock.celery.tracing import Ended
-from rowlock.errors import NotMigrated, SchemaTooNew
+from rowlock.errors import NotMigrated, TablesTooNew
 
 WATCH_S = 0.1
 """How often each of the two processes checks whether a task must stop."""
@@ -101,7 +101,7 @@ class Engine:
             while self._interrupted.is_set() and not self._is_closed:
                 self._interrupted.clear()
                 adapters.run_worker(self._app, self)
-        except (NotMigrated, SchemaTooNew) as error:
+        except (NotMigrated, TablesTooNew) as error:
             log.error("The worker can't start. %s", error)
         except Exception:
             log.exception(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
-from rowlock.errors import NotMigrated, SchemaTooNew
+from rowlock.errors import NotMigrated, TablesTooNew
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import verify_version
@@ -67,7 +67,7 @@ class HeartbeatWriter(Service):
         try:
             with suppress(NotMigrated):  # the services that miss something report it
                 await self.query(self.db.aread(verify_version))
-        except SchemaTooNew as error:
+        except TablesTooNew as error:
             self._on_too_new(str(error))
         pid_namespace = this_process.pid_namespace()
         row = this_process.name(), VERSION, self._queues, pid_namespace, *self._hosted
