@@ -174,6 +174,6 @@ def fill_history_and_batches(conn: sa.Connection, db: SqlContext, records: int) 
     conn.execute(schema.batch.insert(), [batch] * BATCHES)
     step = max(records // BATCHES, 1)
     conn.exec_driver_sql(
-        f"INSERT INTO rowlock_batch_job (batch, job_id) SELECT id, (id - 1) * {step} + {i}"
+        f"INSERT INTO rowlock_batch_job (batch_id, job_id) SELECT id, (id - 1) * {step} + {i}"
         f" FROM rowlock_batch, {HISTORY[kind].format(n=min(MEMBERS, step))}"
     )

@@ -258,12 +258,25 @@ def add_waiting_jobs(here: Place, count: int) -> None:
     engine = here.engine()
     with engine.connect() as conn:
         for statement in (
-            copy(schema.batch, parents, job=job.job, request="", parent=job.id, waits_for=child, created_at=job.run_at),
-            copy(schema.batch_job, batch.waits_for == child, batch=batch.id, job_id=child),
+            copy(
+                schema.batch,
+                parents,
+                job=job.job,
+                request="",
+                parent_id=job.id,
+                waits_for_id=child,
+                created_at=job.run_at,
+            ),
+            copy(schema.batch_job, batch.waits_for_id == child, batch_id=batch.id, job_id=child),
             copy(schema.step, sleeps, **step, kind="sleep", value="null", until=job.run_at),
             copy(schema.step, signals, **step, kind="signal", value="null", until=job.run_at, signal_name="go"),
             copy(
-                schema.step, parents & (batch.parent == job.id), **step, kind="children", value=children, batch=batch.id
+                schema.step,
+                parents & (batch.parent_id == job.id),
+                **step,
+                kind="children",
+                value=children,
+                batch_id=batch.id,
             ),
         ):
             conn.execute(statement)

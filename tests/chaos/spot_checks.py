@@ -604,7 +604,7 @@ def batches(r: Round) -> None:
     callback = r.until(f"batch {batch.id} ends", lambda: r.app.batches.get(batch.id).callback_id)
     r.expect("the callback's counts", r.result("counted", callback), "all: 1 succeeded, 2 dead, 1 cancelled, 1 purged")
     r.expect("the callback's priority", r.jobs.get(callback).priority, 3)
-    r.expect("the batch of a rerun", [r.jobs.get(id).batch for id in r.jobs.rerun(ids[0]).new_ids], [None])
+    r.expect("the batch of a rerun", [r.jobs.get(id).batch_id for id in r.jobs.rerun(ids[0]).new_ids], [None])
     r.jobs.replay(ids[2])
     r.ended(ids[2])
     r.expect("the callback after a replay", r.app.batches.get(batch.id).callback_id, callback)

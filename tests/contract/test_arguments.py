@@ -470,3 +470,5 @@ def test_callbacks_and_schedules_get_arguments_hooks_and_events(
         app.batch(then=finish)
     with pytest.raises(EnqueueValueError, match="can't have a key"):
         app.batch(then=report.using(key="k"))
+    with pytest.raises(EnqueueValueError):
+        app.batch(then=report.using(debounce=5))

@@ -78,7 +78,7 @@ def test_the_callback_runs_once_after_all_jobs_end_in_any_state(case: TestApp, w
         work.work.enqueue_many(["ok", "dead", work.work.using(delay=60).prepare("ok")], batch=batch)
         cancelled = work.work.using(delay=3_600, batch=batch).enqueue("ok")
         alone = work.work.enqueue("ok")  # not of the batch, and in the block's transaction all the same
-    assert (case.jobs.get(first.id).batch, case.jobs.get(alone.id).batch) == (batch.id, None)
+    assert (case.jobs.get(first.id).batch_id, case.jobs.get(alone.id).batch_id) == (batch.id, None)
     case.drain()
     status = case.app.batches.get(batch.id)
     assert (status.succeeded, status.dead, status.waiting, status.ended_at) == (3, 2, 2, None)

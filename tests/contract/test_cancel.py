@@ -343,7 +343,7 @@ async def test_an_idle_worker_does_not_poll_for_cancels(make: Callable[..., Live
         await signals["end"].wait_async()
 
     def note(_connection: sa.Connection, _cursor: Any, statement: str, *_: Any) -> None:
-        if "rowlock_cancel WHERE id" in statement and "ORDER" not in statement:
+        if "rowlock_cancel WHERE job_id" in statement and "ORDER" not in statement:
             sent.append(statement)
 
     sa.event.listen(sa.Engine, "before_cursor_execute", note)
@@ -371,7 +371,7 @@ async def test_a_failed_cancel_poll_is_retried(make: Callable[..., Live]) -> Non
         await asyncio.Event().wait()
 
     def is_look(statement: str) -> bool:
-        return "rowlock_cancel WHERE id" in statement and "ORDER" not in statement
+        return "rowlock_cancel WHERE job_id" in statement and "ORDER" not in statement
 
     async with live.worker():
         with failing(sa.Engine, is_look, lambda: sa.exc.OperationalError("", {}, OSError("gone")), 2) as failed:

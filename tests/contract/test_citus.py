@@ -117,7 +117,7 @@ def test_own_tables_on_several_nodes_are_refused_until_their_schema_is_distribut
 
     app.migrate()
     id_ = ping.enqueue().id
-    citus.run(database.parsed, "SELECT create_distributed_table('other.rowlock_cancel', 'id', shard_count := 2)")
+    citus.run(database.parsed, "SELECT create_distributed_table('other.rowlock_cancel', 'job_id', shard_count := 2)")
     with pytest.raises(UnsupportedDatabase, match="rowlock_cancel on several nodes"), app.worker_thread():
         pass
     citus.run(

@@ -281,10 +281,10 @@ def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
 def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> None:
     # contract: P3
     batch = table.db.run(begin, App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare())
-    done, dead = table.add(state="succeeded") + table.dead(headers=f'{{"rowlock-batch":"{batch}"}}')
+    done, dead = table.add(state="succeeded") + table.dead(batch_id=batch)
     [left] = table.add()
     table.db.run(add, [(Batch(batch), record) for record in (done, dead, left)])
-    assert re.search(rf"^batch +{batch}$", cli("jobs", "show", str(dead)).out, re.MULTILINE)
+    assert re.search(rf"^batch_id +{batch}$", cli("jobs", "show", str(dead)).out, re.MULTILINE)
     shown = cli("batches", "show", str(batch)).out
     assert f"batch {batch} is open: 1 job hasn't ended, for example job {left}. `rowlock jobs explain {left}`" in shown
     table.change(left, state="cancelled")

@@ -126,7 +126,6 @@ def test_batches_and_workers_link_to_their_jobs(
     assert "open 3 0 2 0 0" in ada.text("/batches")
     monkeypatch.setattr("rowlock.features.batches.sql.LIST_COUNTED", 2)
     assert "open 1+ 0+ 2+" in ada.text("/batches")
-    assert "rowlock-batch" not in ada.text(f"/jobs/{members[-1]}").lower()
     [held], _ = table.running(claimed_by="web-1:7"), table.running(claimed_by="web-2:7")
     table.db.run(write_alive, "web-1:7", "1.0", {"default": 3})
     assert listed(ada, link(ada, "/workers", "web-1:7")) == [held.id]

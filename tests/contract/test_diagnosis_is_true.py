@@ -89,7 +89,7 @@ async def test_a_job_gets_the_state_that_is_foretold(app_factory: Callable[..., 
         job = shop.work.enqueue("never")
         shop.change(job, **columns)
         if "key" in columns:
-            request = schema.cancel.insert().values(id=job.id, asked_at=PAST)
+            request = schema.cancel.insert().values(job_id=job.id, asked_at=PAST)
             shop.store.run(lambda conn, _, request=request: conn.execute(request))
         assert (shop.why(job).reason, words in shop.why(job).sentence) == (reason, True), shop.why(job)
         foretold[job.id] = {"will be blocked": "blocked", "cancels it": "cancelled"}.get(words, words.split()[-1])

@@ -105,7 +105,7 @@ def test_a_batch_calls_back_once_after_replay_and_rerun(app: App) -> None:  # co
         [copy] = app.jobs.rerun(done).new_ids
         case.drain()
         assert sorted(calls) == ["callback", "cancelled", "done", "done"]
-        assert app.jobs.get(copy).batch is None
+        assert app.jobs.get(copy).batch_id is None
         assert app.batches.get(batch.id) == ended
 
 

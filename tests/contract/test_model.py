@@ -400,7 +400,7 @@ class Machine(RuleBasedStateMachine):
     def the_table_is_as_the_model_says(self) -> None:
         with self.engine.connect() as connection:
             rows = {row.id: row for row in connection.execute(sa.select(*(schema.job.c[name] for name in COLUMNS)))}
-            asked = set(connection.exec_driver_sql("SELECT id FROM rowlock_cancel").scalars())
+            asked = set(connection.exec_driver_sql("SELECT job_id FROM rowlock_cancel").scalars())
         assert rows.keys() == self.model.records.keys()
         for id_, row in rows.items():
             assert _record(row) == self.model.records[id_], f"job {id_}"

@@ -51,7 +51,7 @@ class Rival:
 
     def is_cancelled(self, id: int) -> bool:
         """Return whether the job is cancelled, compensates, or has a cancel request."""
-        stopped = "error_category = 'cancelled' OR id IN (SELECT id FROM rowlock_cancel)"
+        stopped = "error_category = 'cancelled' OR id IN (SELECT job_id FROM rowlock_cancel)"
         return self.value(f"SELECT id FROM rowlock_job WHERE id = {id} AND ({stopped})") == id
 
 
@@ -287,7 +287,9 @@ def family(t: TestApp, order: Any, rival: Rival) -> Callable[[], tuple[cancellin
         id = parent.enqueue().id
         t.drain(job=parent)
         child = t.enqueued(order)[-1].record.id
-        return cancelling.Parent(id, rival.value(f"SELECT batch FROM rowlock_batch_job WHERE job_id = {child}")), child
+        return cancelling.Parent(
+            id, rival.value(f"SELECT batch_id FROM rowlock_batch_job WHERE job_id = {child}")
+        ), child
 
     return make
 

@@ -120,9 +120,8 @@ async def test_a_hook_adds_headers(app_factory: Callable[..., App], database: Da
         for each in (first, second):
             await live.ended(each)
         await wait_until_async(lambda: len(seen) == 3)
-    own = [{name: value for name, value in headers.items() if not name.startswith("rowlock")} for headers in seen]
-    assert sorted(own, key=len) == [{"tenant": "work's"}, {"tenant": "work's"}, {"a": "b", "tenant": "work's"}]
-    assert sum("batch" in "".join(headers) for headers in seen) == 1  # the batch is still there
+    assert sorted(seen, key=len) == [{"tenant": "work's"}, {"tenant": "work's"}, {"a": "b", "tenant": "work's"}]
+    assert live.app.jobs.get(first.id).batch_id == batch.id
 
 
 async def test_an_attempt_keeps_its_id_everywhere(

@@ -285,7 +285,7 @@ def test_a_batch_that_cannot_end_is_reported(app: App, table: JobTable) -> None:
     assert stuck() == [f"Batch {batch.id} (callback charge) is still open because of a blocked job"]
     page = Visitor(app.dashboard(authorize=by_name)).get("/batches").text
     assert f'href="/batches/{batch.id}">{stuck()[0]}' in page
-    execute(app, schema.batch.update().values(waits_for=last))
+    execute(app, schema.batch.update().values(waits_for_id=last))
     execute(app, schema.job.update().values(state="succeeded", finished_at=ago()))
     assert stuck() == []
     table.change(last, finished_at=ago(minutes=2))

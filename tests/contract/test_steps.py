@@ -808,13 +808,13 @@ def test_status_checks_all_parents(shop: Shop) -> None:  # contract: U14
     def order(ctx: Context, other: str) -> None:
         ctx.child("c", order.using(key=other).prepare(ctx.key) if other else shop.day.using(delay="1d").prepare(1))
 
-    older = [{"job_id": -n, "name": "c", "batch": -n} for n in range(1, 1_001)]
+    older = [{"job_id": -n, "name": "c", "batch_id": -n} for n in range(1, 1_001)]
     row = {"number": 1, "kind": "children", "status": "waiting", "value": "null"}
     with shop.engine.begin() as conn:
         conn.execute(schema.step.insert().values(started_at=shop.t.now, saved_at=shop.t.now, **row), older)
     _, forgotten, cyclic = order.enqueue("").id, order.enqueue("").id, order.using(key="a").enqueue("b").id
     shop.t.drain()
-    shop.execute(f"UPDATE rowlock_batch SET ended_at = created_at WHERE parent = {forgotten}")
+    shop.execute(f"UPDATE rowlock_batch SET ended_at = created_at WHERE parent_id = {forgotten}")
     shop.t.advance(minutes=2)
     assert [each.job_id for each in shop.t.app.status().problems if each.kind == "stuck_wait"] == [cyclic, forgotten]
 

@@ -86,7 +86,7 @@ class Operator:
 
 
 def batch_of(row: Any) -> int:
-    return int(json.loads(row.headers)["rowlock-batch"])
+    return row.batch_id
 
 
 # contract: P3, L1

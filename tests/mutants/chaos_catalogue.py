@@ -91,7 +91,7 @@ BUGS: list[Mutant] = [
         "debounce: the successor is dropped",
         Change(
             f"{FEATURES}/debounce/merge.py",
-            "self._keep(burst, CallStatus.SUCCESSOR, waits_for=active.id, job_id=None, check_at=None)",
+            "self._keep(burst, CallStatus.SUCCESSOR, waits_for_id=active.id, job_id=None, check_at=None)",
             "self._discard(burst.rows)",
         ),
     ),

@@ -49,5 +49,5 @@ def test_a_poll_reads_only_the_jobs_of_open_batches(table: JobTable, engine: sa.
 
     table.db.run(steps)
     with engine.connect() as connection:
-        waits_for = connection.execute(sa.select(schema.batch.c.waits_for).where(schema.batch.c.id == batch))
+        waits_for = connection.execute(sa.select(schema.batch.c.waits_for_id).where(schema.batch.c.id == batch))
         assert waits_for.scalar_one() == records[-20]

@@ -41,14 +41,14 @@ def table(database: Database) -> Iterator[JobTable]:
 
 def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dialect: str) -> None:  # contract: D7, S5
     ids, job = table.add(JOBS), schema.job.c
-    step = {"number": 0, "value": "null", "started_at": NOON, "saved_at": NOON, "batch": None}
+    step = {"number": 0, "value": "null", "started_at": NOON, "saved_at": NOON, "batch_id": None}
     done = [step | {"job_id": id, "name": "first", "kind": "step", "status": "done"} for id in ids]
     waits = [
         step
-        | {"job_id": id, "name": "wait", "status": "waiting", "kind": "children" if id % 2 else "sleep", "batch": id}
+        | {"job_id": id, "name": "wait", "status": "waiting", "kind": "children" if id % 2 else "sleep", "batch_id": id}
         for id in ids
     ]
-    batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "waits_for": 2} for id in ids]
+    batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "waits_for_id": 2} for id in ids]
     signals = [{"job_id": id, "name": "go", "status": "new", "value": "1", "sent_at": NOON} for id in ids[:200]]
     with engine.begin() as conn:
         if dialect in KEEP_STATISTICS:

@@ -220,7 +220,7 @@ def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: D
         )
         assert carried(jobs) == []
         assert list(jobs.cancels()) == [hold.id]  # it could not see the record, so it keeps the cancel
-        blocker.execute("DELETE FROM rowlock_cancel WHERE id = :id", id=hold.id)
+        blocker.execute("DELETE FROM rowlock_cancel WHERE job_id = :id", id=hold.id)
         assert carried(jobs) == []
         blocker.commit()
     assert (jobs.row(hold.id).state, jobs.cancels()) == ("pending", {})
@@ -235,7 +235,7 @@ def test_a_locked_cancel_request_is_skipped(jobs: JobTable, database: Database, 
         cancel(jobs, hold.id)
         jobs.change(hold.id, state=state, lease_expires_at=None)
     with Blocker(database) as blocker:
-        blocker.lock_row("rowlock_cancel", id=first.id)
+        blocker.lock_row("rowlock_cancel", job_id=first.id)
         assert carried(jobs) == ([second.id] if state == "dead" else [])
     assert carried(jobs) == ([first.id] if state == "dead" else [])
     assert jobs.cancels() == {}

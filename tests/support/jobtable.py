@@ -146,7 +146,7 @@ class JobTable:
         """Return the cancel requests of running jobs, with their actors."""
         with self.db.engine().connect() as connection:
             c = schema.cancel.c
-            return {row.id: row.asked_by for row in connection.execute(sa.select(c.id, c.asked_by).order_by(c.id))}
+            return {row.job_id: row.asked_by for row in connection.execute(sa.select(schema.cancel).order_by(c.job_id))}
 
     def now(self) -> datetime:
         """Return the current time as the statements see it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from pathlib import Path
 
 from rowlock.model.suspects import Admit
@@ -30,7 +31,9 @@ def test_the_statements_on_the_page_are_those_of_the_code() -> None:
 def test_the_page_explains_every_column_in_one_sentence() -> None:
     # contract: S2
     page = "".join(path.read_text(encoding="utf-8") for path in TABLES)
-    sections = dict(re.findall(r"^#+ (rowlock_\w+)\n(.*?)(?=^#+ |\Z)", page, re.DOTALL | re.MULTILINE))
+    sections = defaultdict[str, str](str)  # both pages have a part of `rowlock_job`
+    for name, section in re.findall(r"^#+ (rowlock_\w+)\n(.*?)(?=^#+ |\Z)", page, re.DOTALL | re.MULTILINE):
+        sections[name] += section
     assert sections.keys() == metadata.tables.keys()
     for name, table in metadata.tables.items():
         told: list[str] = []

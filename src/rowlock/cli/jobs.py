@@ -294,8 +294,8 @@ def _step(step: StepInfo) -> tuple[str, ...]:
     detail = step.value or ""
     if step.job_id is not None:
         detail = f"job {step.job_id}: {', '.join(step.children)}"
-    elif step.batch is not None:
-        detail = f"batch {step.batch}: {', '.join(f'{count} {state}' for state, count in step.children.items())}"
+    elif step.batch_id is not None:
+        detail = f"batch {step.batch_id}: {', '.join(f'{count} {state}' for state, count in step.children.items())}"
     elif step.status == "waiting" and step.until is not None:
         detail = f"{'' if step.signal is None else f'for {step.signal!r} '}until {instant(step.until)}"
     return step.name, step.kind, step.status, instant(step.started_at), instant(step.saved_at), detail

@@ -1,12 +1,8 @@
-"""The batch handle, and the header that stores it."""
+"""The batch handle."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
-
-HEADER = "rowlock-batch"
-"""The name of the header that stores a job's batch id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,9 +17,3 @@ class Batch:
 
     Every batch that contains the running job also waits for the jobs that are enqueued with this handle.
     """
-
-
-def batch_id(headers: Mapping[str, str]) -> int | None:
-    """Return the id of the batch that a job with these headers was enqueued with. None without a batch."""
-    id = headers.get(HEADER, "")
-    return int(id) if id.isdecimal() else None

@@ -12,7 +12,7 @@ import msgspec
 
 from rowlock.errors import JobFailed, LeaseLost, NotShared, StepError, TransactionMisuse
 from rowlock.model.attachments import Attachment
-from rowlock.model.batches import Batch, batch_id
+from rowlock.model.batches import Batch
 from rowlock.model.durations import Duration
 from rowlock.model.outcomes import AnyOutcome
 from rowlock.model.progress import checked_progress
@@ -29,7 +29,6 @@ from rowlock.model.steps import (
     SignalWait,
     Sleep,
     StepMethods,
-    run_number,
 )
 from rowlock.model.stop import Stop, StopLevel, StopReason
 
@@ -100,6 +99,7 @@ class Context:
 
     __slots__ = (
         "_backend",
+        "_batch_id",
         "_headers",
         "arguments",
         "attempt",
@@ -113,6 +113,7 @@ class Context:
         "queue",
         "result",
         "run_at",
+        "run_number",
         "schema",
         "state",
     )
@@ -137,6 +138,8 @@ class Context:
     """The job's schema, one of `database.<name>.schemas`. None in the database's main schema."""
     run_at: datetime
     """When the job was due, in UTC. For a schedule, this is the scheduled time."""
+    run_number: int
+    """1 at first, and one more after each `continue_as_new` or restart. Put it into idempotency keys, with `id`."""
     arguments: Mapping[str, Any]
     """The job's arguments by parameter name, read-only and without defaults. Empty for a row of a queue table."""
     result: Any
@@ -157,6 +160,8 @@ class Context:
         queue: str,
         run_at: datetime,
         headers: Mapping[str, str] | str | bytes | None = None,
+        batch_id: int | None = None,
+        run_number: int = 1,
         state: Any = None,
         database: str = "default",
         schema: str | None = None,
@@ -175,6 +180,8 @@ class Context:
         self.arguments = _EMPTY
         self.result = None
         self._headers = headers
+        self._batch_id = batch_id
+        self.run_number = run_number
         self.database = database
         self.schema = schema
         self._backend: ContextBackend[Transaction] = backend or ContextBackend()
@@ -194,13 +201,7 @@ class Context:
     @property
     def batch(self) -> Batch | None:
         """The batch that the job was enqueued with, to add more jobs to it: `job.using(batch=ctx.batch)`."""
-        id = batch_id(self.headers)
-        return None if id is None else Batch(id, self.database, self.id)
-
-    @property
-    def run_number(self) -> int:
-        """1 at first, and one more after each `continue_as_new` or restart. Put it into idempotency keys, with `id`."""
-        return run_number(self.headers)
+        return None if self._batch_id is None else Batch(self._batch_id, self.database, self.id)
 
     @property
     def stopping(self) -> bool:

@@ -13,10 +13,9 @@ from uuid import UUID
 import msgspec
 
 from rowlock.errors import EnqueueValueError
-from rowlock.model.batches import HEADER, Batch
+from rowlock.model.batches import Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.settlement import State
-from rowlock.model.steps import CONTINUED_HEADER, RUN_HEADER
 from rowlock.model.stored import StoredTime
 from rowlock.model.validation import (
     KEY_BYTES,
@@ -187,9 +186,10 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
     if (timeout := options.get("timeout")) is not None:
         span = check_span(timeout, what="timeout", low=MILLISECOND, high=max_timeout, error_class=EnqueueValueError)
         fields["timeout_ms"] = whole_ms(span)
-    batch, headers = _batch(options.get("batch")), options.get("headers")
-    if headers is not None or batch is not None:
-        fields |= {"batch": batch, "headers": headers_text({} if headers is None else headers, batch)}
+    if (batch := options.get("batch")) is not None:
+        fields["batch"] = _batch(batch)
+    if (headers := options.get("headers")) is not None:
+        fields["headers"] = _headers_text(headers)
     return fields
 
 
@@ -266,8 +266,8 @@ def _delay_ms(value: object, *, what: str) -> int:
     return whole_ms(check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=EnqueueValueError))
 
 
-def _batch(value: object) -> Batch | None:
-    if value is not None and not isinstance(value, Batch):
+def _batch(value: object) -> Batch:
+    if not isinstance(value, Batch):
         raise EnqueueValueError(
             f"batch is {shown(value)}, not a batch. Pass the value of `with app.batch(…) as batch:`, or ctx.batch."
         )
@@ -276,14 +276,10 @@ def _batch(value: object) -> Batch | None:
 
 def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
     """Return a copy of the request with other headers. Raises EnqueueValueError."""
-    return msgspec.structs.replace(request, headers=headers_text(headers, request.batch))
+    return msgspec.structs.replace(request, headers=_headers_text(headers))
 
 
-def headers_text(value: object, batch: Batch | None) -> str | None:
-    """Validate the headers and add the batch id. Return JSON, or None without headers. Raises EnqueueValueError."""
+def _headers_text(value: object) -> str | None:
+    """Validate the headers. Return JSON, or None without headers. Raises EnqueueValueError."""
     headers = check_headers(value, what="headers", error_class=EnqueueValueError)
-    for own in (HEADER, RUN_HEADER, CONTINUED_HEADER):  # a handler may forward all of `ctx.headers`
-        headers.pop(own, None)
-    if batch is not None:
-        headers[HEADER] = str(batch.id)
     return json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None

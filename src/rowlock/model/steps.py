@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import ContextVar
 from datetime import datetime
 from enum import StrEnum
@@ -25,10 +25,6 @@ NAME_BYTES = 255
 POINT = "point of no return"
 """The name of the step that `ctx.point_of_no_return` saves."""
 
-RUN_HEADER = "rowlock-run"
-"""The name of the header that stores the number of a job's run, after `continue_as_new` or a restart."""
-CONTINUED_HEADER = "rowlock-continued"
-"""The name of the header that marks a job whose first arguments `continue_as_new` has replaced."""
 
 declared_signals: WeakSet[Signal[Any]] = WeakSet()
 """The signals of this process. The command line checks a value against those with its name."""
@@ -94,12 +90,6 @@ class Published(Generic[T]):
 
     def __repr__(self) -> str:
         return f"Published({self.name!r})"
-
-
-def run_number(headers: Mapping[str, str]) -> int:
-    """Return the number of the current run of a job with these headers."""
-    number = headers.get(RUN_HEADER, "")
-    return int(number) if number.isdecimal() else 1
 
 
 def waits_for(kind: str, step: str, signal: str | None) -> str:

@@ -11,12 +11,13 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.attachments import Attachment
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
+from rowlock.model.job_options import InsertPolicy
 from rowlock.model.settlement import State
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 
-Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
+NewJobs = Collection[tuple[InsertPolicy, Sequence[EnqueueRequest]]]
+"""The jobs that are inserted together, grouped by their declaration."""
 
 
 class Expiry(NamedTuple):
@@ -67,8 +68,11 @@ class StoreFeature:
     row_formats: ClassVar[Sequence[RowFormat[Any]]] = ()
     """A format for each table with JSON or other structured text. `app.status()` names the unreadable rows."""
 
-    def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
-        """Return statements that must commit together with these jobs. Every enqueue calls this, so keep it cheap."""
+    def enqueue_writes(self, db: SqlContext, jobs: NewJobs) -> EnqueueWrites | None:
+        """Return statements that must commit together with these jobs.
+
+        Every insert of a job calls this, also that of a schedule, a callback or a rerun. So keep it cheap.
+        """
         return None
 
     def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
@@ -116,7 +120,7 @@ class StoreFeature:
         """Return the jobs that a search in arguments also lists, because a text in this feature's rows `matches`."""
         return ()
 
-    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+    def record_fields(self, conn: Connection, job_id: int) -> Mapping[str, Any]:
         """Return the fields that this feature fills in the `JobRecord` of `app.jobs.get`."""
         return {}
 

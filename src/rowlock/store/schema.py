@@ -54,6 +54,9 @@ job = Table(
     Column("checkpoint_at", Instant),
     Column("compensation", String(16)),
     Column("nonce", String(32)),
+    Column("batch_id", BigInteger),  # the batch of its enqueue; through its key, it can be a member of others
+    Column("run_number", Integer),  # NULL in the first run
+    Column("continued_at", Instant),
     info={
         "checks": {
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
@@ -144,7 +147,7 @@ batch = Table(
     Column("id", BigInteger, primary_key=True),
     Column("job", String(1024), nullable=False),
     Column("request", Text, nullable=False),
-    Column("waits_for", BigInteger),
+    Column("waits_for_id", BigInteger),
     Column("created_at", Instant, nullable=False),
     Column("ended_at", Instant),
     Column("succeeded", BigInteger),
@@ -152,17 +155,17 @@ batch = Table(
     Column("cancelled", BigInteger),
     Column("purged", BigInteger),
     Column("job_id", BigInteger),
-    Column("parent", BigInteger, info={"outlives_job": True}),
+    Column("parent_id", BigInteger, info={"outlives_job": True}),
 )
-"""Batches of jobs. When all members have ended, `request` is enqueued as the callback `job`, or `parent` is woken."""
+"""Batches of jobs. When all members have ended, `request` is enqueued as the callback `job`, or the parent is woken."""
 
 batch_job = Table(
     "rowlock_batch_job",
     metadata,
-    Column("batch", BigInteger, primary_key=True, autoincrement=False),
+    Column("batch_id", BigInteger, primary_key=True, autoincrement=False),
     Column("job_id", BigInteger, primary_key=True, autoincrement=False, info={"outlives_job": True}),
     Column("outcome", String(16)),
-    Column("added_by", BigInteger),  # the job whose handler added this one
+    Column("added_by_id", BigInteger),  # the job whose handler added this one
 )
 """Batch members. `outcome` keeps the final state of a job that was deleted before its batch finished."""
 
@@ -177,8 +180,9 @@ step = Table(
     Column("status", String(16), nullable=False),
     Column("value", Text, nullable=False),
     Column("signal_name", String(255)),
-    Column("batch", BigInteger),
+    Column("batch_id", BigInteger),
     Column("until", Instant),
+    Column("replayed_at", Instant),
     Column("started_at", Instant, nullable=False),
     Column("saved_at", Instant, nullable=False),
 )
@@ -208,7 +212,7 @@ debounce = Table(
     Column("nonce", String(32), nullable=False),
     Column("request", Text),
     Column("job_id", BigInteger, info={"outlives_job": True}),
-    Column("waits_for", BigInteger, info={"outlives_job": True}),
+    Column("waits_for_id", BigInteger, info={"outlives_job": True}),
     Column("created_at", Instant, nullable=False),
     Column("check_at", Instant),  # NULL for a successor, which waits for its job and not for a time
 )
@@ -287,7 +291,7 @@ version_set = Table(
 cancel = Table(
     "rowlock_cancel",
     metadata,
-    Column("id", BigInteger, primary_key=True, autoincrement=False),
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
     Column("asked_at", Instant, nullable=False),
     Column("asked_by", String(255)),
     Column("forced", Integer, nullable=False, server_default=text("0")),
@@ -501,12 +505,12 @@ INDEXES = (
     Index(batch.name, "open", "id", where="ended_at IS NULL"),
     Index(batch_job.name, "job_id", "job_id"),
     Index(step.name, "waiting", "kind, job_id", where="status = 'waiting'", mysql="status, kind, job_id"),
-    Index(step.name, "batch", "batch", where="batch IS NOT NULL", mysql="batch"),
+    Index(step.name, "batch_id", "batch_id", where="batch_id IS NOT NULL", mysql="batch_id"),
     Index(signal.name, "job_id", "job_id, name, id"),
     Index(signal.name, "unread", "status, id", where="status <> 'taken'", mysql="status, id"),
     Index(debounce.name, "key_hash", "key_hash"),
     Index(debounce.name, "check_at", "check_at"),
-    Index(debounce.name, "status", "status, waits_for"),
+    Index(debounce.name, "status", "status, waits_for_id"),
     Index(history.name, "expires_at", "expires_at"),
     Index(schedule.name, "name", "name"),
     Index(schedule.name, "due", "next_at, id"),

@@ -226,6 +226,8 @@ class Claimed(NamedTuple):
     """A time of `lease_clock` after the claim's waits for locks, and before the lease began."""
     has_steps: bool = False
     """Whether an earlier attempt has saved a step."""
+    batch_id: int | None = None
+    run_number: int = 1
 
     @property
     def is_row(self) -> bool:
@@ -301,16 +303,17 @@ class NewJob(NamedTuple):
     lock_name: str | None = None
     limit_name: str | None = None
     expires_at: datetime | None = None
+    batch_id: int | None = None
 
     @property
-    def is_limited(self) -> bool:
-        """Whether the job has a lock or a limit."""
-        return self.lock_name is not None or self.limit_name is not None
+    def has_extras(self) -> bool:
+        """Whether the job has a lock, a limit or a batch. Other jobs' INSERTs leave those columns out."""
+        return self.lock_name is not None or self.limit_name is not None or self.batch_id is not None
 
     @property
     def wait_key(self) -> str:
         """The job's initial `wait_key`."""
-        return LIMITED if self.is_limited else READY
+        return READY if self.lock_name is None and self.limit_name is None else LIMITED
 
 
 class Inserted(NamedTuple):
@@ -345,7 +348,7 @@ PARAMETERS = {
 }
 """The per-job placeholders allowed in the SET clause of `fenced_update`, with their SQL types."""
 
-IS_CANCELLED = "((SELECT k.id FROM rowlock_cancel k WHERE k.id = t.id) IS NOT NULL)"
+IS_CANCELLED = "((SELECT k.job_id FROM rowlock_cancel k WHERE k.job_id = t.id) IS NOT NULL)"
 """SQL that is true if the job `t` has a cancel request. It is a primary key lookup.
 
 It doesn't use EXISTS, because a planner may then read all requests.

@@ -11,7 +11,7 @@ from typing import Any
 from rowlock.errors import KitValueError
 from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.model.batches import HEADER, Batch
+from rowlock.model.batches import Batch
 from rowlock.model.context import Context, ContextBackend
 from rowlock.model.job import Job
 from rowlock.model.stop import Stop, StopLevel, StopReason
@@ -82,8 +82,6 @@ def context(
         queue = "default" if declared is None else declared.queue if isinstance(declared, Job) else declared.name
     now = datetime.now(UTC)
     timeout = timedelta(hours=1) if declared is None else declared.timeout
-    if batch is not None:
-        headers = {**(headers or {}), HEADER: str(batch.id)}
     backend = _DirectCall()
     if connection is not None:
         backend.transaction = GivenTransaction(connection)
@@ -100,6 +98,7 @@ def context(
         queue=queue,
         run_at=run_at or now,
         headers=headers,
+        batch_id=None if batch is None else batch.id,
         state=state,
         database="default" if batch is None else batch.database,
         schema=schema,

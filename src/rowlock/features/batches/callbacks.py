@@ -22,7 +22,8 @@ from rowlock.model.job_options import InsertPolicy
 from rowlock.model.limits import fill
 from rowlock.model.stored import to_builtins
 from rowlock.store import schema
-from rowlock.store.jobs.insert import Insertion, check_stored
+from rowlock.store.jobs.enqueue import insert_jobs
+from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 
@@ -44,10 +45,10 @@ def callback_of(then: object) -> Call:
     call = as_call(then)
     if call is None:
         raise EnqueueValueError(f"app.batch: `then` must be a job or job.prepare(…), not {type(then).__name__}.")
-    if call.request.key is not None or call.request.batch is not None:
+    if call.request.key is not None or call.request.batch is not None or call.request.debounce_ms:
         raise EnqueueValueError(
-            f"app.batch: the callback {call.job.name!r} can't have a key or a batch, because it is enqueued exactly "
-            "once. Remove that option."
+            f"app.batch: the callback {call.job.name!r} can't have a key, a batch or a debounce, because it is "
+            "enqueued exactly once. Remove that option."
         )
     call.request.check_expiry(call.job.name, None)
     return Call(call.job, call.request, call.options)
@@ -87,8 +88,8 @@ def end_empty(conn: Connection, db: SqlContext, id: int) -> EnqueuedCallback | N
 
 
 def _decode(row: Any) -> EnqueueCallback | Parent:
-    if row.parent is not None:
-        return Parent(row.parent)
+    if row.parent_id is not None:
+        return Parent(row.parent_id)
     callback = msgspec.json.decode(row.request, type=_Callback)
     check_stored(callback, _request(callback, BatchEnded(row.id, 0, 0, 0, 0)))
     return partial(_enqueue, callback)
@@ -111,6 +112,4 @@ def _request(callback: _Callback, ended: BatchEnded) -> EnqueueRequest:
 
 def _enqueue(callback: _Callback, conn: Connection, db: SqlContext, ended: BatchEnded) -> EnqueuedCallback:
     request = _request(callback, ended)
-    insertion = Insertion(db, callback, [request])
-    insertion.join(conn)
-    return EnqueuedCallback(ended.id, callback.name, request, insertion.results()[0])
+    return EnqueuedCallback(ended.id, callback.name, request, insert_jobs(conn, db, callback, [request])[0])

@@ -15,13 +15,12 @@ from rowlock.errors import WrongDatabase
 from rowlock.features.batches import sql
 from rowlock.features.batches.callbacks import ROW_FORMAT
 from rowlock.features.batches.problems import problems
-from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, Requests
+from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, NewJobs
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed
 from rowlock.worker.application import AppView
@@ -43,9 +42,15 @@ class BatchesFeature(Feature):
     }
 
     @override
-    def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
-        ids = _batches_of(db, requests)
-        return _AddMembers(db, ids) if ids else None
+    def enqueue_writes(self, db: SqlContext, jobs: NewJobs) -> EnqueueWrites | None:
+        given = {each.batch: job for job, requests in jobs for each in requests if each.batch is not None}
+        for batch, job in given.items():
+            if batch.database != db.name:
+                raise WrongDatabase(
+                    f"Job {job.name!r} is in database {db.name!r}, but batch {batch.id} is in {batch.database!r}. Keep "
+                    "all jobs of a batch in one database."
+                )
+        return _AddMembers(db, {batch.id for batch in given}) if given else None
 
     @override
     def before_delete(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
@@ -59,10 +64,6 @@ class BatchesFeature(Feature):
     @override
     def job_set(self, id: int) -> JobSet:
         return sql.job_set(id)
-
-    @override
-    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
-        return {"batch": batch_id(headers)}
 
     @override
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
@@ -88,8 +89,7 @@ class BatchesFeature(Feature):
         )
 
         def settled(record: Claimed) -> None:
-            # A substring test is cheaper than parsing the headers. A false match only costs a poll.
-            if record.headers is not None and HEADER in str(record.headers):
+            if record.batch_id is not None:
                 finalizer.check_soon(record.id)
 
         context.hooks.after_settlement.append(settled)
@@ -107,14 +107,3 @@ class _AddMembers:
     def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
         # If a job was deduplicated, add the existing job to the batch, so that the batch waits for it.
         sql.add(conn, self.db, [(request.batch, job.id) for request, job in jobs if request.batch is not None])
-
-
-def _batches_of(db: SqlContext, requests: Requests) -> set[int]:
-    given = {each.batch: job for job, of_job in requests.items() for each in of_job if each.batch is not None}
-    for batch, job in given.items():
-        if batch.database != db.name:
-            raise WrongDatabase(
-                f"Job {job.name!r} is in database {db.name!r}, but batch {batch.id} is in {batch.database!r}. Keep "
-                "all jobs of a batch in one database."
-            )
-    return {batch.id for batch in given}

@@ -27,26 +27,26 @@ GRACE = timedelta(minutes=1)
 def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     """Report the batches with a callback that wait for a blocked job, or that no worker ends."""
     oldest = f"""
-SELECT id, job, waits_for, created_at FROM rowlock_batch {db.dialect.force_index("rowlock_batch_ended_at")}
- WHERE ended_at IS NULL AND parent IS NULL ORDER BY id"""
+SELECT id, job, waits_for_id, created_at FROM rowlock_batch {db.dialect.force_index("rowlock_batch_ended_at")}
+ WHERE ended_at IS NULL AND parent_id IS NULL ORDER BY id"""
     if not fetch(conn, text(f"{oldest} LIMIT 1")):
         return
     blocked = f"""
 SELECT b.id, b.job FROM (SELECT id FROM {table_of(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) j
-  JOIN rowlock_batch_job m ON m.job_id = j.id JOIN rowlock_batch b ON b.id = m.batch
- WHERE b.ended_at IS NULL AND b.parent IS NULL GROUP BY b.id, b.job ORDER BY b.id"""
+  JOIN rowlock_batch_job m ON m.job_id = j.id JOIN rowlock_batch b ON b.id = m.batch_id
+ WHERE b.ended_at IS NULL AND b.parent_id IS NULL GROUP BY b.id, b.job ORDER BY b.id"""
     if found := fetch(conn, text(blocked)):
         advice = (
             "Deploy code that can run the blocked job and replay it, or purge the job. The batch can then end and "
             "enqueue its callback."
         )
         yield _problem(db, found, "because of a blocked job", advice)
-    # Workers move `waits_for` on within seconds, so the members are read only if none has done that.
+    # Workers move `waits_for_id` on within seconds, so the members are read only if none has done that.
     finished = f"""
-SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w ON w.id = b.waits_for
+SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w ON w.id = b.waits_for_id
  WHERE CASE WHEN w.state {one_of(NOT_ENDED)} OR coalesce(w.finished_at, b.created_at) > :before THEN 0
             WHEN EXISTS (SELECT 1 FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
-                          WHERE m.batch = b.id AND j.state {one_of(NOT_ENDED)}) THEN 0 ELSE 1 END = 1
+                          WHERE m.batch_id = b.id AND j.state {one_of(NOT_ENDED)}) THEN 0 ELSE 1 END = 1
  ORDER BY b.id"""
     if found := fetch(conn, text(finished), {"before": db.dialect.to_db(database_now(conn, db) - GRACE)}):
         advice = "Start a worker to enqueue the callback. If one is already running, check its log."

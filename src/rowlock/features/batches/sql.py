@@ -1,8 +1,8 @@
 """The SQL for batches: sets of jobs with a callback that is enqueued when all the jobs have ended.
 
 Each member job has a row in `rowlock_batch_job`. States are read from the jobs themselves, so there is no counter that
-a crash could corrupt. An open batch stores the id of one unfinished job in `waits_for`. Polls skip the batch until that
-job ends.
+a crash could corrupt. An open batch stores the id of one unfinished job in `waits_for_id`. Polls skip the batch until
+that job ends.
 """
 
 from __future__ import annotations
@@ -141,29 +141,29 @@ def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]
     pairs = sorted(added_by)
     for part in batched(pairs, CHUNK):
         rows = ", ".join(f"({batch}, {id}, {added_by[batch, id]})" for batch, id in part)
-        there = db.dialect.or_update("batch, job_id", "job_id")
-        conn.exec_driver_sql(f"INSERT INTO rowlock_batch_job (batch, job_id, added_by) VALUES {rows} {there}")
+        there = db.dialect.or_update("batch_id, job_id", "job_id")
+        conn.exec_driver_sql(f"INSERT INTO rowlock_batch_job (batch_id, job_id, added_by_id) VALUES {rows} {there}")
 
 
 # --- ending a batch -----------------------------------------------------------------------------------------------
 
-_IS_HELD_UP = f"(b.parent IS NOT NULL AND {holds_up_parent('j')})"
+_IS_HELD_UP = f"(b.parent_id IS NOT NULL AND {holds_up_parent('j')})"
 _IS_READY = f"(j.id IS NULL OR (j.state {one_of(ENDED)} AND NOT {_IS_HELD_UP}))"
 
 _READY = f"""
-SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
+SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for_id
  WHERE b.ended_at IS NULL AND b.id > :after AND b.id <= :last AND {_IS_READY}
  ORDER BY b.id LIMIT {PAGE}"""
 
 _READY_OF = f"""
-SELECT b.id FROM (SELECT DISTINCT batch FROM rowlock_batch_job WHERE job_id {{ids}}) m
-  JOIN rowlock_batch b ON b.id = m.batch LEFT JOIN rowlock_job j ON j.id = b.waits_for
+SELECT b.id FROM (SELECT DISTINCT batch_id FROM rowlock_batch_job WHERE job_id {{ids}}) m
+  JOIN rowlock_batch b ON b.id = m.batch_id LEFT JOIN rowlock_job j ON j.id = b.waits_for_id
  WHERE b.ended_at IS NULL AND {_IS_READY} ORDER BY b.id"""
 
 _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, max(m.job_id) AS newest
   FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
- WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
+ WHERE m.batch_id = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
 
@@ -227,7 +227,7 @@ def _end_together(
 
 def end_empty(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
-    there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
+    there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch_id == id).limit(1)).first()
     then = _end(conn, db, id, row_format) if there is None else None
     assert not isinstance(then, Parent)
     return then
@@ -236,7 +236,7 @@ def end_empty(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat
 def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> EnqueuedCallback | Parent | None:
     """End a batch, or store which job it waits for. Skip a batch that is locked, unreadable or has ended."""
     c = schema.batch.c
-    wanted = select(c.id, c.request, c.parent)
+    wanted = select(c.id, c.request, c.parent_id)
     wanted = wanted.where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
     if not (found := row_format.read(db, fetch(conn, wanted))):
         return None
@@ -246,12 +246,12 @@ def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> 
     waits_for = conn.execute(
         text(
             "SELECT m.job_id FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id"
-            f" WHERE m.batch = :id AND ({db.dialect.is_still(*NOT_ENDED)}{halted}) ORDER BY m.job_id DESC LIMIT 1"
+            f" WHERE m.batch_id = :id AND ({db.dialect.is_still(*NOT_ENDED)}{halted}) ORDER BY m.job_id DESC LIMIT 1"
         ),
         {"id": id},
     ).scalar()
     if waits_for is not None:
-        conn.execute(schema.batch.update().where(c.id == id).values(waits_for=waits_for))
+        conn.execute(schema.batch.update().where(c.id == id).values(waits_for_id=waits_for))
         return None
     counts = _counts(conn, id)
     if any(state in counts for state in NOT_ENDED):  # a job was replayed or added since the first query
@@ -265,7 +265,7 @@ def _end(conn: Connection, db: SqlContext, id: int, row_format: BatchFormat) -> 
         .where(c.id == id)
         .values(
             ended_at=now_in_sql(db),
-            waits_for=None,
+            waits_for_id=None,
             job_id=then.id if isinstance(then, Parent) else then.enqueued.id,
             succeeded=ended.succeeded,
             dead=ended.dead,
@@ -282,22 +282,22 @@ def _adopt_children(conn: Connection, id: int) -> bool:
     Through deduplication, a job can belong to several batches, but its `ctx.batch` is only the first batch.
     """
     c, other = schema.batch_job.c, schema.batch_job.alias().c
-    sharing = select(other.batch).distinct().where(c.batch == id, other.job_id == c.job_id, other.batch != id)
+    sharing = select(other.batch_id).distinct().where(c.batch_id == id, other.job_id == c.job_id, other.batch_id != id)
     others = conn.execute(sharing).scalars().all()
     if not others:
         return False
     children: dict[int, list[Any]] = {}
     for batch in others:
-        for row in conn.execute(select(schema.batch_job).where(c.batch == batch, c.added_by.is_not(None))):
-            children.setdefault(row.added_by, []).append(row)
-    members = set(conn.execute(select(c.job_id).where(c.batch == id)).scalars())
+        for row in conn.execute(select(schema.batch_job).where(c.batch_id == batch, c.added_by_id.is_not(None))):
+            children.setdefault(row.added_by_id, []).append(row)
+    members = set(conn.execute(select(c.job_id).where(c.batch_id == id)).scalars())
     parents, new = list(members), list[dict[str, Any]]()
     while parents:
         for child in children.get(parents.pop(), ()):
             if child.job_id not in members:
                 members.add(child.job_id)
                 parents.append(child.job_id)
-                new.append(child._asdict() | {"batch": id})
+                new.append(child._asdict() | {"batch_id": id})
     if new:
         conn.execute(schema.batch_job.insert(), new)
     return bool(new)
@@ -313,7 +313,7 @@ def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) ->
     conn.execute(
         uncached(
             f"DELETE FROM rowlock_batch_job WHERE {these} AND NOT EXISTS"
-            " (SELECT 1 FROM rowlock_batch b WHERE b.id = rowlock_batch_job.batch AND b.ended_at IS NULL)"
+            " (SELECT 1 FROM rowlock_batch b WHERE b.id = rowlock_batch_job.batch_id AND b.ended_at IS NULL)"
         )
     )
     conn.execute(
@@ -328,7 +328,7 @@ def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) ->
 def forget(conn: Connection, db: SqlContext, batches: Sequence[int]) -> None:
     """Delete these batches' rows for jobs that no longer exist. The other rows are deleted with their jobs."""
     conn.execute(
-        uncached(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
+        uncached(f"DELETE FROM rowlock_batch_job WHERE batch_id {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
     )
 
 
@@ -397,16 +397,16 @@ def newest(conn: Connection, _db: SqlContext, before: int | None, limit: int) ->
 def _first_counts(conn: Connection, batches: Sequence[int], limit: int) -> dict[int, dict[str, int]]:
     """Count the first `limit` jobs of each batch by state."""
     members = " UNION ALL ".join(
-        f"SELECT * FROM (SELECT * FROM rowlock_batch_job WHERE batch = {id} ORDER BY job_id LIMIT {limit}) b"
+        f"SELECT * FROM (SELECT * FROM rowlock_batch_job WHERE batch_id = {id} ORDER BY job_id LIMIT {limit}) b"
         for id in batches
     )
     statement = (
-        "SELECT m.batch, coalesce((SELECT state FROM rowlock_job WHERE id = m.job_id), m.outcome, 'purged')"
+        "SELECT m.batch_id, coalesce((SELECT state FROM rowlock_job WHERE id = m.job_id), m.outcome, 'purged')"
         f" AS job_state, count(*) AS jobs FROM ({members}) m GROUP BY 1, 2"
     )
     counts: dict[int, dict[str, int]] = {id: {} for id in batches}
     for row in fetch(conn, uncached(statement)):
-        counts[row.batch][row.job_state] = row.jobs
+        counts[row.batch_id][row.job_state] = row.jobs
     return counts
 
 
@@ -423,13 +423,13 @@ def _summary(row: Any, counts: dict[str, int], max_jobs: int) -> Summary:
 def of_record(conn: Connection, _db: SqlContext, record: int) -> list[int]:
     """Return the batches that a job belongs to, also those that have ended."""
     c = schema.batch_job.c
-    return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch)).scalars())
+    return list(conn.execute(select(c.batch_id).where(c.job_id == record).order_by(c.batch_id)).scalars())
 
 
 def open_of(conn: Connection, record: int) -> list[int]:
     """Return the open batches that a job belongs to."""
     batch, member = schema.batch.c, schema.batch_job.c
-    wanted = select(batch.id).join(schema.batch_job, member.batch == batch.id).order_by(batch.id)
+    wanted = select(batch.id).join(schema.batch_job, member.batch_id == batch.id).order_by(batch.id)
     return list(conn.execute(wanted.where(member.job_id == record, batch.ended_at.is_(None))).scalars())
 
 
@@ -437,6 +437,6 @@ def job_set(id: int) -> JobSet:
     """Return the members of a batch, for `app.jobs.list(batch=id)`."""
     member = schema.batch_job.c
     return JobSet(
-        ids=select(member.job_id).where(member.batch == id),
-        source=f"rowlock_batch_job JOIN rowlock_job ON id = job_id WHERE batch = {id:d}",
+        ids=select(member.job_id).where(member.batch_id == id),
+        source=f"rowlock_batch_job JOIN rowlock_job ON id = job_id WHERE batch_id = {id:d}",
     )

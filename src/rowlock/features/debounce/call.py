@@ -23,7 +23,7 @@ class CallStatus(StrEnum):
     APPLIED = "applied"
     """This call's arguments were copied to the pending job `job_id`. The job becomes due at `check_at`."""
     SUCCESSOR = "successor"
-    """A call that waits until the job `waits_for` has ended."""
+    """A call that waits until the job `waits_for_id` has ended."""
 
 
 class DebouncedCall(InsertPolicy):

@@ -59,7 +59,8 @@ class Debouncer(Service):
         merged = await self._merge(keys, promote=False) if keys else set[int]()
         is_full = len(successors) == sql.SUCCESSORS_PAGE
         self._has_many_successors = is_full or self._after_job != 0
-        job_ids = (row.waits_for for row in successors if isinstance(row.waits_for, int))  # SQLite stores any type
+        # SQLite stores any type.
+        job_ids = (row.waits_for_id for row in successors if isinstance(row.waits_for_id, int))
         self._after_job = max(job_ids, default=0) if is_full else 0
         if len(due) == sql.PAGE:
             self._skipped += sum(row.id not in merged for row in due)

@@ -16,7 +16,7 @@ from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.features.debounce.commit_order import mark_at_commit
 from rowlock.features.debounce.merge import Merge
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
+from rowlock.model.job_options import InsertPolicy
 from rowlock.model.settlement import State
 from rowlock.store.sql_context import SqlContext, database_now
 
@@ -24,16 +24,16 @@ from rowlock.store.sql_context import SqlContext, database_now
 class AppendCalls:
     """The statements that follow the ordinary keyed insert of debounced requests. Raises EnqueueValueError."""
 
-    def __init__(self, db: SqlContext, requests: Sequence[tuple[Job[Any, Any], EnqueueRequest]]) -> None:
+    def __init__(self, db: SqlContext, requests: Sequence[tuple[InsertPolicy, EnqueueRequest]]) -> None:
         self._db = db
-        self._last: dict[tuple[Job[Any, Any], str], EnqueueRequest] = {}
+        self._last: dict[tuple[str, str], tuple[InsertPolicy, EnqueueRequest]] = {}
         for job, request in requests:
             if request.key is None:
                 raise EnqueueValueError(
                     f"Job {job.name!r} needs a key for debounce, to tell which calls belong together. Add one, as in "
                     'using(key="doc:7", debounce=…).'
                 )
-            self._last[job, request.key] = request
+            self._last[job.name, request.key] = job, request
 
     def before_insert(self, conn: Connection) -> None:
         """Do nothing: debounce takes no lock of its own."""
@@ -43,11 +43,8 @@ class AppendCalls:
         db, now = self._db, database_now(conn, self._db)
         results = {id(request): enqueued for request, enqueued in jobs}
         calls = [
-            (
-                DebouncedCall(job.name, job._names, job.max_attempts, job._timeout_ms, 0, key, each, now),
-                results[id(each)],
-            )
-            for (job, key), each in self._last.items()
+            (DebouncedCall(job.name, job.names, job.max_attempts, job.timeout_ms, 0, key, each, now), results[id(each)])
+            for (_, key), (job, each) in self._last.items()
         ]
         rows = [self._row(call, enqueued) for call, enqueued in calls]
         sql.append(conn, rows)

@@ -10,14 +10,14 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.debounce import postponed, sql, successors
-from rowlock.features.debounce.call import CallStatus
+from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import last_call
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import DEBOUNCED, State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.store.feature import EnqueueWrites, Requests
+from rowlock.store.feature import EnqueueWrites, NewJobs
 from rowlock.store.sql_context import SqlContext
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
@@ -34,9 +34,10 @@ class DebounceFeature(Feature):
     tables = {schema.debounce: None}  # a row is deleted when its job is due
 
     @override
-    def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
-        debounced = [(job, each) for job, of_job in requests.items() for each in of_job if each.debounce_ms]
-        return AppendCalls(db, debounced) if debounced else None
+    def enqueue_writes(self, db: SqlContext, jobs: NewJobs) -> EnqueueWrites | None:
+        debounced = [(job, each) for job, requests in jobs for each in requests if each.debounce_ms]
+        # A merge that enqueues a stored call already has that call's row.
+        return AppendCalls(db, debounced) if debounced and not isinstance(debounced[0][0], DebouncedCall) else None
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

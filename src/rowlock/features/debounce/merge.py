@@ -14,13 +14,11 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus, DebouncedCall
-from rowlock.model.batches import batch_id
-from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import DEBOUNCED, Hold, State
 from rowlock.store.jobs import transitions
-from rowlock.store.jobs.insert import Insertion
+from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import KeyedJob
 
@@ -69,7 +67,7 @@ class Merge:
         locked = sql.jobs_of(self._conn, self._db, pending, lock=True)
         # A call committed since the first read may have created the job. Don't overwrite its newer arguments.
         current = sql.rows_of(self._conn, key_hashes) if locked else []
-        newer = {row.job_id or row.waits_for for row in current if row.id not in self._seen}
+        newer = {row.job_id or row.waits_for_id for row in current if row.id not in self._seen}
         for burst in bursts:
             found = active.get((burst.call.name, burst.call.key))
             if found is None or found.state != State.PENDING:
@@ -144,16 +142,15 @@ class Merge:
         elif active is None:
             self._enqueue(burst)
         else:
-            self._keep(burst, CallStatus.SUCCESSOR, waits_for=active.id, job_id=None, check_at=None)
+            self._keep(burst, CallStatus.SUCCESSOR, waits_for_id=active.id, job_id=None, check_at=None)
 
     def _enqueue(self, burst: _Burst) -> None:
         conn, db, call = self._conn, self._db, burst.call
         if not self._promote:
             self.promotable.add(sql.key_hash(call.key))
         else:
-            insertion = Insertion(db, call, [call.request])
-            insertion.write_alone(conn)
-            if (enqueued := insertion.results()[0]).created:
+            [enqueued] = insert_jobs(conn, db, call, [call.request], own=True)
+            if enqueued.created:
                 self.promoted.append((call, enqueued))
                 due_at = max(self._now, call.due_at(burst.first_at))
                 self._write(burst, enqueued.id, Hold.DEBOUNCE, burst.first_at, due_at)
@@ -175,7 +172,7 @@ class Merge:
             self.queues.add(request.queue)
             self._discard(burst.rows)
         else:
-            self._keep(burst, CallStatus.APPLIED, waits_for=None, job_id=job_id, check_at=due_at)
+            self._keep(burst, CallStatus.APPLIED, waits_for_id=None, job_id=job_id, check_at=due_at)
 
     def _keep(self, burst: _Burst, status: CallStatus, **values: object) -> None:
         sql.update_row(self._conn, burst.last.id, {"status": status.value, "created_at": burst.first_at, **values})
@@ -214,7 +211,7 @@ def _by_job_and_key(rows: Sequence[tuple[Any, tuple[str, ...]]]) -> Iterable[lis
 
 def _can_take(job: Any, call: DebouncedCall) -> bool:
     """Return whether the call may overwrite this pending job. Otherwise the call becomes the job's successor."""
-    if job.claimed_at is not None or job.cancelled or batch_id(headers_of(job.headers)) is not None:
+    if job.claimed_at is not None or job.cancelled or job.batch_id is not None:
         return False
     # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.
     stored, new = (job.queue, without_marks(job.fingerprint), job.lock_name, job.limit_name), call.request

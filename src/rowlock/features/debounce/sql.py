@@ -29,7 +29,7 @@ PAGE = 200
 SUCCESSORS_PAGE = 50
 """How many successors one poll checks."""
 
-_HAS_PREDECESSOR = f"(SELECT {HOLDS_KEY} FROM rowlock_job t WHERE t.id = d.waits_for) IS TRUE"
+_HAS_PREDECESSOR = f"(SELECT {HOLDS_KEY} FROM rowlock_job t WHERE t.id = d.waits_for_id) IS TRUE"
 
 
 def key_hash(key: str) -> str:
@@ -86,15 +86,15 @@ def next_rows(conn: Connection, db: SqlContext, offset: int, after_job: int = 0)
     """
     statement = f"""
 SELECT * FROM (
-  SELECT d.id, d.key_hash, d.waits_for, d.check_at, 1 = 0 AS waits
+  SELECT d.id, d.key_hash, d.waits_for_id, d.check_at, 1 = 0 AS waits
     FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_check_at")}
    WHERE d.check_at IS NOT NULL ORDER BY d.check_at LIMIT {PAGE} OFFSET {offset}) timed
 UNION ALL
 SELECT * FROM (
-  SELECT d.id, d.key_hash, d.waits_for, d.check_at, {_HAS_PREDECESSOR} AS waits
+  SELECT d.id, d.key_hash, d.waits_for_id, d.check_at, {_HAS_PREDECESSOR} AS waits
     FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_status")}
-   WHERE d.status = '{CallStatus.SUCCESSOR}' AND d.waits_for > :after_job
-   ORDER BY d.waits_for LIMIT {SUCCESSORS_PAGE}) successor"""
+   WHERE d.status = '{CallStatus.SUCCESSOR}' AND d.waits_for_id > :after_job
+   ORDER BY d.waits_for_id LIMIT {SUCCESSORS_PAGE}) successor"""
     return fetch(conn, text(statement).columns(check_at=Instant), {"after_job": after_job})
 
 
@@ -102,7 +102,9 @@ def keys_after(conn: Connection, db: SqlContext, job_ids: Collection[int]) -> se
     """Return the key hashes of these jobs' successors."""
     c = schema.debounce.c
     successors = select(c.key_hash).where(c.status == CallStatus.SUCCESSOR.value)
-    return {row.key_hash for part in _chunks(job_ids) for row in fetch(conn, successors.where(c.waits_for.in_(part)))}
+    return {
+        row.key_hash for part in _chunks(job_ids) for row in fetch(conn, successors.where(c.waits_for_id.in_(part)))
+    }
 
 
 def any_call(db: SqlContext) -> str:
@@ -114,7 +116,7 @@ def any_call(db: SqlContext) -> str:
 def count_calls(conn: Connection, db: SqlContext) -> int:
     """Count the rows that a worker has to handle now, or when a running job ends."""
     statement = f"""
-SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.waits_for
+SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.waits_for_id
  WHERE (d.check_at IS NULL OR d.check_at <= {db.dialect.scan_now(db)})
    AND NOT (d.status = '{CallStatus.SUCCESSOR}' AND {HOLDS_KEY} IS TRUE AND t.state <> 'running'
             AND (t.state = 'pending' AND t.run_at <= {db.dialect.scan_now(db)}) IS NOT TRUE)"""
@@ -130,7 +132,7 @@ def new_keys(conn: Connection) -> set[str]:
 def rows_of(conn: Connection, key_hashes: Collection[str]) -> list[Any]:
     """Return all rows of these keys, without their requests. One statement reads all rows of a key."""
     c = schema.debounce.c
-    columns = select(c.id, c.key_hash, c.job_names, c.status, c.nonce, c.job_id, c.waits_for, c.created_at)
+    columns = select(c.id, c.key_hash, c.job_names, c.status, c.nonce, c.job_id, c.waits_for_id, c.created_at)
     return [row for part in _chunks(key_hashes) for row in fetch(conn, columns.where(c.key_hash.in_(part)))]
 
 
@@ -178,7 +180,7 @@ def jobs_of(conn: Connection, db: SqlContext, ids: Collection[int], *, lock: boo
     dialect, found = db.dialect, dict[int, Any]()
     for part in _chunks(ids):
         statement = f"""
-SELECT id, queue, fingerprint, lock_name, limit_name, hold, headers, created_at, claimed_at,
+SELECT id, queue, fingerprint, lock_name, limit_name, hold, batch_id, created_at, claimed_at,
        {IS_CANCELLED} AS cancelled
   FROM rowlock_job t {dialect.index_hints.by_id}
  WHERE id {dialect.in_ids(part)} AND {dialect.is_still("pending")} {dialect.skip_locked() if lock else ""}"""

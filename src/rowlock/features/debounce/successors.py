@@ -30,13 +30,13 @@ GRACE = timedelta(minutes=1)
 
 def _successors(db: SqlContext) -> str:
     index = db.dialect.force_index("rowlock_debounce_status")
-    return f"rowlock_debounce {index} WHERE status = '{CallStatus.SUCCESSOR}' AND waits_for IS NOT NULL"
+    return f"rowlock_debounce {index} WHERE status = '{CallStatus.SUCCESSOR}' AND waits_for_id IS NOT NULL"
 
 
 def predecessors_matching(conn: Connection, db: SqlContext, matches: Callable[[str], bool]) -> Collection[int]:
     """Return the ids of the jobs whose successors match a search."""
-    newest = text(f"SELECT id, waits_for FROM {_successors(db)} ORDER BY waits_for DESC LIMIT {MAX_SEARCHED}")
-    jobs: dict[int, int] = {row.id: row.waits_for for row in fetch(conn, newest)}
+    newest = text(f"SELECT id, waits_for_id FROM {_successors(db)} ORDER BY waits_for_id DESC LIMIT {MAX_SEARCHED}")
+    jobs: dict[int, int] = {row.id: row.waits_for_id for row in fetch(conn, newest)}
     calls = sql.calls_of(conn, db, jobs)
     return {jobs[id] for id, call in calls if matches(f"{call.name} {call.key} {call.request.payload}")}
 
@@ -61,9 +61,9 @@ def cancel_notice(jobs: Mapping[Database, Collection[int]]) -> str:
 def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[Problem]:
     """Report the successors that have waited longer than `max_wait`, unless their job runs or has just ended."""
     statement = f"""
-SELECT d.waits_for, d.created_at
-  FROM (SELECT waits_for, created_at FROM {_successors(db)} ORDER BY waits_for LIMIT {MAX_SEARCHED}) d
-  LEFT JOIN rowlock_job j ON j.id = d.waits_for
+SELECT d.waits_for_id, d.created_at
+  FROM (SELECT waits_for_id, created_at FROM {_successors(db)} ORDER BY waits_for_id LIMIT {MAX_SEARCHED}) d
+  LEFT JOIN rowlock_job j ON j.id = d.waits_for_id
  WHERE coalesce(j.state, '') <> 'running' AND (j.finished_at IS NULL OR j.finished_at <= :before)
  ORDER BY d.created_at"""
     now = database_now(conn, db)
@@ -72,7 +72,7 @@ SELECT d.waits_for, d.created_at
         return
     calls = f"{counted(len(late), 'debounced call')} {'is' if len(late) == 1 else 'are'} waiting"
     summary = f"{calls}. The oldest has waited {about(now - late[0].created_at)}"
-    ahead = listed(conn, db, [late[0].waits_for])
+    ahead = listed(conn, db, [late[0].waits_for_id])
     job = next((each for each in ahead if each.state is State.PENDING or each.compensation in SAGA), None)
     if job is None:
         advice = "Start a worker to enqueue the waiting calls. If one is already running, check its log."

@@ -25,5 +25,5 @@ class ProgressFeature(StoreFeature):
         sql.save(conn, db, attached)
 
     @override
-    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+    def record_fields(self, conn: Connection, job_id: int) -> Mapping[str, Any]:
         return {"progress": sql.of(conn, job_id)}

@@ -38,7 +38,7 @@ class ResultsFeature(Feature):
         return sql.stored(conn, db, job_id)
 
     @override
-    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+    def record_fields(self, conn: Connection, job_id: int) -> Mapping[str, Any]:
         return {"result_expires_at": sql.kept_until(conn, job_id)}
 
     @override

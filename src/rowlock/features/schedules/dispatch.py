@@ -29,7 +29,7 @@ from rowlock.model.log import log
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
-from rowlock.store.jobs.insert import Insertion
+from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.sql_context import database_now
 from rowlock.worker import fault_points
 
@@ -281,13 +281,12 @@ def _without_overlap(conn: Connection, db: Database, due: Sequence[_Due], skippe
 def _insert(
     conn: Connection, db: Database, group: Sequence[_Due], requests: Sequence[EnqueueRequest]
 ) -> list[Enqueued]:
-    insertion, errors = Insertion(db, group[0].call.job._insert_policy, requests, exact=True), db.dialect.errors
+    errors = db.dialect.errors
     try:
-        insertion.join(conn)
+        return insert_jobs(conn, db, group[0].call.job._insert_policy, requests, exact=True)
     except (DBAPIError, EnqueueBusy, EnqueueValueError) as error:
         if isinstance(error, DBAPIError):
-            key_is_busy = insertion.has_keys and errors.is_lock_timeout(error)
+            key_is_busy = any(each.key for each in requests) and errors.is_lock_timeout(error)
             if not key_is_busy and not errors.is_statement_fault(error):
                 raise
         raise InsertError([each.row.name for each in group]) from error
-    return insertion.results()

@@ -25,7 +25,7 @@ from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import GET_CALLER, Operation, atomically
 from rowlock.store.connections.registry import in_current_schema, of_call, pick, pick_all
-from rowlock.store.jobs.insert import Insertion
+from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.payload_schemas import save_for_enqueue, with_schemas
 from rowlock.store.sql_context import database_now
 from rowlock.worker.application import AppView
@@ -376,9 +376,7 @@ class Schedules:
                     "running. Wait for it, or cancel it."
                 )
             call = replace(call, request=events.enqueuing(call))
-            insertion = Insertion(db, call.job._insert_policy, [call.request])
-            insertion.join(conn)
-            [job] = insertion.results()
+            [job] = insert_jobs(conn, db, call.job._insert_policy, [call.request])
             last = {"last_run_at": now, "max_job_id": job.id, "recent_ids": row.recent_with([job.id])}
             sql.update(conn, [each.id for each in rows], {**last, "skipped": 0 if job.created else row.skipped})
             audit.note(conn, db, audit.Action.RUN, detail={"schedule": name}, by=by)

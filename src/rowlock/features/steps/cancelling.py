@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from sqlalchemy import select, text
+from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps.waking import PAGE, SCAN, make_due, waiting_parents
-from rowlock.model.batches import batch_id
-from rowlock.model.context import headers_of
 from rowlock.model.settlement import State
-from rowlock.store import schema
 from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import CANCELS, cancel_or_request
 from rowlock.store.admin.records import Filter
@@ -46,27 +43,28 @@ def cancelled_parents(conn: Connection, db: SqlContext, after: int) -> tuple[lis
     bound = text(f"SELECT s.job_id FROM {page} ORDER BY s.job_id LIMIT 1 OFFSET {SCAN - 1}")
     last: int | None = conn.execute(bound, {"after": after}).scalar()
     statement = (
-        f"SELECT s.job_id, s.batch FROM {page} {'' if last is None else 'AND s.job_id <= :last'}"
-        " AND s.batch IS NOT NULL AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"
+        f"SELECT s.job_id, s.batch_id FROM {page} {'' if last is None else 'AND s.job_id <= :last'}"
+        " AND s.batch_id IS NOT NULL AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"
     )
     rows = fetch(conn, text(statement), {"after": after, "last": last})
-    return [Parent(row.job_id, row.batch) for row in rows], last or 0
+    return [Parent(row.job_id, row.batch_id) for row in rows], last or 0
 
 
 # This leaves out a child that another batch waits for, unless the parent of that batch has given up, too.
 _CHILDREN = text(f"""
-SELECT j.id, j.state, j.headers, j.compensation, j.error_category,
-       (SELECT count(*) FROM rowlock_cancel k WHERE k.id = j.id) AS requests
+SELECT j.id, j.state, j.batch_id, j.compensation, j.error_category,
+       (SELECT b.parent_id FROM rowlock_batch b WHERE b.id = j.batch_id) AS creator_id,
+       (SELECT count(*) FROM rowlock_cancel k WHERE k.job_id = j.id) AS requests
   FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
- WHERE m.batch = :batch AND m.job_id > :after AND j.state <> 'succeeded'
+ WHERE m.batch_id = :batch AND m.job_id > :after AND j.state <> 'succeeded'
    AND (NOT {IS_CLOSED} OR EXISTS (SELECT 1 FROM rowlock_step s WHERE s.job_id = j.id AND s.kind = 'children'))
    AND NOT EXISTS (
-       SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch
-        WHERE o.job_id = m.job_id AND o.batch <> m.batch AND b.ended_at IS NULL AND NOT EXISTS (
-              SELECT 1 FROM rowlock_job p WHERE p.id = b.parent
+       SELECT 1 FROM rowlock_batch_job o JOIN rowlock_batch b ON b.id = o.batch_id
+        WHERE o.job_id = m.job_id AND o.batch_id <> m.batch_id AND b.ended_at IS NULL AND NOT EXISTS (
+              SELECT 1 FROM rowlock_job p WHERE p.id = b.parent_id
                  AND (p.state = 'cancelled' OR p.compensation IN ('running', 'done', 'dropped'))))
  ORDER BY m.job_id LIMIT {PAGE}""")
-_WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch = :batch")
+_WAIT_AGAIN = text("UPDATE rowlock_step SET status = 'again' WHERE job_id = :id AND batch_id = :batch")
 
 
 def cancel_children(conn: Connection, db: Database, parent: Parent, after: int) -> CancelledPage:
@@ -91,14 +89,8 @@ class _Page(NamedTuple):
 
 def _cancel_page(conn: Connection, db: Database, parent: Parent, after: int) -> _Page:
     rows = fetch(conn, _CHILDREN, {"batch": parent.batch, "after": after})
-    # A job that existed already, with a child's key, has another batch in its headers, or none. It goes on, unless it
-    # was created as a child, too.
-    created_in = {row.id: batch_id(headers_of(row.headers)) for row in rows}
-    of_children = {parent.batch}
-    if others := sorted({id for id in created_in.values() if id is not None} - of_children):
-        batch = schema.batch.c
-        of_children.update(conn.scalars(select(batch.id).where(batch.id.in_(others), batch.parent.is_not(None))))
-    own = [row for row in rows if created_in[row.id] in of_children]
+    # A job that existed already, with a child's key, goes on, unless it was created as a child, too.
+    own = [row for row in rows if row.batch_id == parent.batch or row.creator_id is not None]
     states, audit = {row.id: row.state for row in own if _needs_cancel(row)}, AuditContext({"parent": parent.id}, None)
     has_cancelled = bool(states and cancel_or_request(conn, db, states, audit, None, Filter()).changed)
     return _Page([row.id for row in own], rows[-1].id if len(rows) == PAGE else None, has_cancelled)
@@ -126,11 +118,11 @@ class StoppedPage(NamedTuple):
 def failed_batches(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[Parent]:
     """Return those batches of these jobs that have a child that hasn't succeeded."""
     statement = f"""
-SELECT s.job_id, s.batch FROM rowlock_step s WHERE s.job_id {db.dialect.in_ids(ids)} AND s.kind = 'children'
+SELECT s.job_id, s.batch_id FROM rowlock_step s WHERE s.job_id {db.dialect.in_ids(ids)} AND s.kind = 'children'
    AND EXISTS (
        SELECT 1 FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
-        WHERE m.batch = s.batch AND j.state <> 'succeeded')"""
-    return [Parent(row.job_id, row.batch) for row in fetch(conn, uncached(statement))] if ids else []
+        WHERE m.batch_id = s.batch_id AND j.state <> 'succeeded')"""
+    return [Parent(row.job_id, row.batch_id) for row in fetch(conn, uncached(statement))] if ids else []
 
 
 def stop_children(conn: Connection, db: Database, parent: Parent, after: int) -> StoppedPage:

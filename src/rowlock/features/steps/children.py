@@ -1,9 +1,8 @@
-"""The statements for children. They are the members of a batch whose `parent` is their job."""
+"""The statements for children. They are the members of a batch whose `parent_id` is their job."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -17,8 +16,7 @@ from rowlock.features.steps.rows import Checkpoint, Child, Children
 from rowlock.model.batched import batched
 from rowlock.model.batches import Batch
 from rowlock.model.calls import shared_connection
-from rowlock.model.context import headers_of
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
 from rowlock.store import schema
@@ -76,7 +74,9 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
     """Write a batch, its jobs and the parent's checkpoint together. Raises `LeaseLost` or `StepError`."""
     with db.transaction(conn):
         batch = new_batch(conn, db, parent.id, parent.job)
-        requests = _in_batch(calls, batch)
+        requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
+        for job, request in calls:
+            requests.setdefault(job, []).append(msgspec.structs.replace(request, batch=batch))
         results = write_in_transaction(conn, db, requests)
         numbers = {job: number for number, job in enumerate(requests)}
         remaining = {job: iter(of_job) for job, of_job in results.items()}
@@ -93,28 +93,15 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
 
 def new_batch(conn: Connection, db: Database, parent: int, job: str) -> Batch:
     """Insert a batch for the children of the job with this id and name."""
-    row = {"job": job, "request": "", "parent": parent, "created_at": now_in_sql(db)}
+    row = {"job": job, "request": "", "parent_id": parent, "created_at": now_in_sql(db)}
     key = conn.execute(schema.batch.insert().values(row)).inserted_primary_key
     assert key is not None
     return Batch(int(key[0]), db.name)
 
 
-def _in_batch(calls: Calls, batch: Batch) -> dict[Job[Any, Any], list[EnqueueRequest]]:
-    @cache
-    def with_batch(headers: str | None) -> str | None:
-        return headers_text(headers_of(headers), batch)
-
-    requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
-    for job, request in calls:
-        requests.setdefault(job, []).append(
-            msgspec.structs.replace(request, batch=batch, headers=with_batch(request.headers))
-        )
-    return requests
-
-
 _MEMBERS = text("""
-SELECT m.batch, j.id, j.state, j.error_category, j.error_class, r.value
-  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job j ON j.id = m.job_id
+SELECT m.batch_id, j.id, j.state, j.error_category, j.error_class, r.value
+  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id JOIN rowlock_job j ON j.id = m.job_id
   LEFT JOIN rowlock_result r ON r.job_id = m.job_id
  WHERE s.job_id = :parent""")
 
@@ -124,7 +111,7 @@ def members(conn: Connection, parent: int) -> dict[int, dict[int, Member]]:
     found: dict[int, dict[int, Member]] = {}
     for row in fetch(conn, _MEMBERS, {"parent": parent}):
         member = Member(State(row.state), row.error_category, as_str(row.error_class), row.value)
-        found.setdefault(row.batch, {})[row.id] = member
+        found.setdefault(row.batch_id, {})[row.id] = member
     return found
 
 
@@ -143,13 +130,13 @@ def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint
 
 def reopen(conn: Connection, batch: int) -> None:
     """Let a batch wait for its jobs again."""
-    conn.execute(schema.batch.update().where(schema.batch.c.id == batch).values(ended_at=None, waits_for=None))
+    conn.execute(schema.batch.update().where(schema.batch.c.id == batch).values(ended_at=None, waits_for_id=None))
 
 
 def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, states: Sequence[State]) -> None:
     """Replay a batch's jobs in these states, as far as an operator could. Raises `StillCancelling`."""
     member, dialect = schema.batch_job.c, db.dialect
-    ids = conn.execute(select(member.job_id).where(member.batch == batch).order_by(member.job_id)).scalars().all()
+    ids = conn.execute(select(member.job_id).where(member.batch_id == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
         # Read the requests first. A child that is neither pending nor running afterwards is then among the failed ones.
         asked = sorted(cancel_requested(conn, db, part))

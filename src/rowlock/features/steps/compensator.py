@@ -7,7 +7,6 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.features.steps import cancelling, compensating
 from rowlock.features.steps.compensating import Advanced
-from rowlock.model.batches import HEADER
 from rowlock.model.settlement import State
 from rowlock.store.admin.replay import Replay
 from rowlock.store.probes import Probe
@@ -41,7 +40,7 @@ class Compensator(Service):
 
     def settled(self, record: Claimed) -> None:
         """Check again soon, if this job may be a compensation or a child of a compensating job."""
-        if self._awaits_children and record.headers is not None and HEADER in str(record.headers):
+        if self._awaits_children and record.batch_id is not None:
             self._awaits_children = False
             self.wake()
 

@@ -6,8 +6,7 @@ So a crash or a cancel leaves either the old run with all its steps, or the new 
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy import select, text
@@ -17,9 +16,7 @@ from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import sql
 from rowlock.features.steps.rows import PUBLISHED, StepStatus
 from rowlock.model.batched import batched
-from rowlock.model.context import headers_of
 from rowlock.model.job import Job
-from rowlock.model.steps import CONTINUED_HEADER, RUN_HEADER, run_number
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
@@ -44,11 +41,9 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
     if call.placeholder is not None:
         raise StepError(f"The job can't continue as new, because {job._parameters.late!r} is missing. Pass it, too.")
     request = call.request
-    number, headers = _following({**headers_of(record.headers), CONTINUED_HEADER: "1"})
     columns: dict[str, str | int | None] = {
         "payload": request.payload,
         "fingerprint": request.fingerprint,
-        "headers": headers,
         "max_attempts": job.max_attempts,
         "timeout_ms": max(record.timeout_ms, job._timeout_ms),  # the enqueue may have asked for a longer one
     }
@@ -56,13 +51,7 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
         lock, limit = job._limits_of(job._parameters.encode(job._decode(record.fingerprint, record.payload)))
         columns |= {} if request.lock == lock else {"lock_name": request.lock}
         columns |= {} if request.limit == limit else {"limit_name": request.limit}
-    return NextRun(number, columns)
-
-
-def _following(headers: Mapping[str, str]) -> tuple[int, str]:
-    """Return the number and the headers of the run that follows the one with these headers."""
-    number = run_number(headers) + 1
-    return number, json.dumps({**headers, RUN_HEADER: str(number)}, ensure_ascii=False, separators=(",", ":"))
+    return NextRun(record.run_number + 1, columns)
 
 
 _s = schema.step.c
@@ -101,7 +90,6 @@ def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     """Delete the steps and signals of these replayed jobs. Those that had any begin their next run now."""
     these = f"id {db.dialect.in_ids(ids)}"
     has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these})"
-    begun = f"SELECT id, headers FROM rowlock_job WHERE {these} AND (compensation IS NOT NULL OR {has_steps})"
-    for row in fetch(conn, uncached(begun)):
-        transitions.START_OVER.apply(conn, db, [row.id], headers=_following(headers_of(row.headers))[1])
+    begun = f"SELECT id FROM rowlock_job WHERE {these} AND (compensation IS NOT NULL OR {has_steps})"
+    transitions.START_OVER.apply(conn, db, [row.id for row in fetch(conn, uncached(begun))])
     sql.delete_of(conn, db, ids)

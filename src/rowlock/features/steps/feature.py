@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, cast
 
-from sqlalchemy import ColumnElement, Table, and_, func, select
+from sqlalchemy import ColumnElement, Table, and_, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
@@ -14,7 +14,6 @@ from rowlock.features.steps import continuation, inspection, outstanding, sql, w
 from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT, START
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
-from rowlock.model.steps import RUN_HEADER
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import Attached
@@ -79,16 +78,15 @@ class StepsFeature(Feature):
         kept: list[ColumnElement[bool]] = []
         # A parent exists as long as its steps do. MySQL can't read the job table in a DELETE of jobs.
         if table is schema.job:  # the last run of a job that has continued as new may have no steps
-            has_continued = func.coalesce(job.headers, "").like(f'%"{RUN_HEADER}":%')
-            kept.append(and_(has_continued, job.claimed_at > cutoff))
+            kept.append(and_(job.run_number.is_not(None), job.claimed_at > cutoff))
             conditions = [
                 (step.job_id == job.id, (job.claimed_at > cutoff) | (job.checkpoint_at > cutoff)),
-                (member.job_id == job.id, step.batch == member.batch),
+                (member.job_id == job.id, step.batch_id == member.batch_id),
             ]
         elif table is schema.result:
-            conditions = [(member.job_id == schema.result.c.job_id, step.batch == member.batch)]
+            conditions = [(member.job_id == schema.result.c.job_id, step.batch_id == member.batch_id)]
         elif table is schema.batch:
-            conditions = [(step.batch == schema.batch.c.id,)]
+            conditions = [(step.batch_id == schema.batch.c.id,)]
         else:
             return ()
         return kept + [select(step.job_id).where(*each).correlate(table).exists() for each in conditions]

@@ -55,7 +55,7 @@ class StepInfo:
     """When a sleep ends, or a wait for a signal times out."""
     signal: str | None
     """The name of the signal that the step waits for."""
-    batch: int | None
+    batch_id: int | None
     """The batch of the step's children, for `app.jobs.list(batch=…)`."""
     children: Mapping[str, int]
     """The number of children in each state."""
@@ -94,17 +94,18 @@ _s, _member = schema.step.c, schema.batch_job.c
 _signal = schema.signal.alias("s").c
 
 _CHILDREN = text("""
-SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
-  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
- WHERE s.job_id = :id GROUP BY s.batch, coalesce(j.state, 'purged')""")
+SELECT s.batch_id, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
+  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id LEFT JOIN rowlock_job j ON j.id = m.job_id
+ WHERE s.job_id = :id GROUP BY s.batch_id, coalesce(j.state, 'purged')""")
 _DEAD_CHILDREN = text(f"""
-SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job c ON c.id = m.job_id
+SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
+  JOIN rowlock_job c ON c.id = m.job_id
  WHERE s.job_id = :id AND s.kind = 'children' AND (s.status = 'again' OR s.name IN :failed) AND c.state = 'dead'
    AND EXISTS (SELECT 1 FROM rowlock_step f WHERE f.job_id = c.id AND (f.status = 'failed' OR f.kind = 'children'))
  ORDER BY c.id LIMIT {MAX_NAMES}""").bindparams(bindparam("failed", expanding=True, type_=_s.name.type))
 _HALTED = text(f"""
 SELECT count(*) FROM rowlock_batch_job m JOIN rowlock_job c ON c.id = m.job_id
- WHERE m.batch = :batch AND {holds_up_parent("c")}""")
+ WHERE m.batch_id = :batch AND {holds_up_parent("c")}""")
 _IF_RAISED = "A plain replay ends the same way. If the work has been undone, purge the job, or cancel it if it's a saga"
 _IF_CAUGHT = "The handler has gone on, and may have replaced the work, so try a plain replay first"
 
@@ -119,14 +120,16 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool) -> JobSte
     is_shown = _s.kind.not_in([START, FATAL])
     rows = fetch(conn, select(*columns).where(_s.job_id == id, is_shown).order_by(_s.number, _s.name))
     children: dict[int, list[Any]] = {}
-    if any(row.batch is not None for row in rows):
+    if any(row.batch_id is not None for row in rows):
         for row in fetch(conn, _CHILDREN, {"id": id}):
-            children.setdefault(row.batch, []).append(row)
+            children.setdefault(row.batch_id, []).append(row)
     sent = select(_signal.id, _signal.name, _signal.sent_at, *([_signal.value] if values else []))
     unread = fetch(conn, sent.where(_signal.job_id == id, text(UNREAD)).order_by(_signal.id).limit(MAX_SIGNALS))
-    parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
+    parents = (
+        select(_s.job_id).distinct().join(schema.batch_job, _member.batch_id == _s.batch_id).where(_member.job_id == id)
+    )
     return JobSteps(
-        tuple(_info(row, own, children.get(row.batch, []), values=values) for row in rows if row.kind != PUBLISHED),
+        tuple(_info(row, own, children.get(row.batch_id, []), values=values) for row in rows if row.kind != PUBLISHED),
         tuple(SignalInfo(row.id, row.name, row.sent_at, row.value if values else None) for row in unread),
         tuple(conn.execute(parents.order_by(_s.job_id)).scalars()),
         _unfinished(conn, id, State(own.state)),
@@ -159,9 +162,9 @@ def _info(row: Any, job: Any, children: list[Any], *, values: bool) -> StepInfo:
         status=status,
         started_at=row.started_at,
         saved_at=row.saved_at,
-        until=row.until if row.kind in {StepKind.SLEEP, StepKind.SIGNAL} else None,
+        until=row.until,
         signal=row.signal_name or None,
-        batch=row.batch,
+        batch_id=row.batch_id,
         children={each.job_state: each.jobs for each in children},
         value=row.value if has_value else None,
         job_id=children[0].job_id if children and row.kind == StepKind.COMPENSATION else None,
@@ -216,28 +219,29 @@ def _steps(names: list[str]) -> str:
 
 def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:
     """Return what a pending job waits for, or None if it has no waiting step."""
-    waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch).where(
+    waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch_id).where(
         _s.job_id == id, _s.status == StepStatus.WAITING.value, _s.until.is_(None) | (_s.until > now)
     )
+    waiting = waiting.where(_s.replayed_at.is_(None))
     if conn.scalar(select(schema.job.c.hold).where(schema.job.c.id == id)) == Hold.COMPENSATION:
         found = fetch(conn, waiting.where(_s.kind == StepKind.COMPENSATION.value))
         if not found:
             return "it waits until its children have stopped, and a worker starts its next compensation", {}
-        return f"it waits for compensation {found[0].name!r} in batch {found[0].batch}", {"batch": found[0].batch}
+        return f"it waits for compensation {found[0].name!r} in batch {found[0].batch_id}", {"batch": found[0].batch_id}
     if not (rows := fetch(conn, waiting.order_by(_s.number.desc()).limit(1))):
         return None
     [step] = rows
     facts: dict[str, object] = {"step": step.name, "until": step.until}
     if step.kind == StepKind.CHILDREN:
         states = Counter(
-            {row.job_state: row.jobs for row in fetch(conn, _CHILDREN, {"id": id}) if row.batch == step.batch}
+            {row.job_state: row.jobs for row in fetch(conn, _CHILDREN, {"id": id}) if row.batch_id == step.batch_id}
         )
-        halted = states[State.DEAD] and conn.execute(_HALTED, {"batch": step.batch}).scalar_one()
+        halted = states[State.DEAD] and conn.execute(_HALTED, {"batch": step.batch_id}).scalar_one()
         left = halted + sum(states[state] for state in (State.PENDING, State.RUNNING, State.BLOCKED))
         stuck = {State.BLOCKED: states[State.BLOCKED], State.DEAD: halted}
         notes = "".join(f" ({count:,} {state})" for state, count in stuck.items() if count)
         clause = f"it waits in step {step.name!r} for {left:,} of {states.total():,} children{notes}"
-        return f"{clause} in batch {step.batch}", facts | {"batch": step.batch, "unfinished": left}
+        return f"{clause} in batch {step.batch_id}", facts | {"batch": step.batch_id, "unfinished": left}
     until = f"until {in_utc(step.until)}, in {about(step.until - now)}"
     if step.kind == StepKind.SLEEP:
         return f"it sleeps in step {step.name!r} {until}", facts
@@ -268,21 +272,21 @@ def stuck_waits(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     """Report the pending parents that won't go on by themselves."""
     blocked = f"""
 SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.BLOCKED)}) c
-  JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch
-  JOIN rowlock_job p ON p.id = b.parent
+  JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch_id
+  JOIN rowlock_job p ON p.id = b.parent_id
  WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job ORDER BY p.id"""
     halted = f"""
-SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for
-  JOIN rowlock_job p ON p.id = b.parent
+SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for_id
+  JOIN rowlock_job p ON p.id = b.parent_id
  WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")} ORDER BY p.id"""
     # A parent can be stuck only if its batch has ended, or waits for another parent.
     suspects = f"""
-SELECT p.id, p.job, b.id AS batch, b.ended_at, b.waits_for
-  FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) s
-  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch
+SELECT p.id, p.job, b.id AS batch_id, b.ended_at, b.waits_for_id
+  FROM (SELECT s.job_id, s.batch_id FROM {waiting_parents(db)}) s
+  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch_id
  WHERE p.hold = '{Hold.CHILDREN}'
    AND (b.id IS NULL OR b.ended_at IS NOT NULL OR EXISTS (
-       SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for AND {IS_WAIT} AND w.kind = 'children'))
+       SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for_id AND {IS_WAIT} AND w.kind = 'children'))
  ORDER BY p.id"""
     if not fetch(conn, text(f"SELECT s.job_id FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1")):
         return
@@ -297,14 +301,14 @@ SELECT p.id, p.job, b.id AS batch, b.ended_at, b.waits_for
         advice = "A child has the same key as a job that waits for it, so neither can finish. Cancel one of these jobs."
         yield _problem(db, found, "in a cycle", advice, ("show", found[0].id))
     now, from_db = database_now(conn, db), db.dialect.from_db
-    if found := [row for row in parents if row.batch is None or now - (from_db(row.ended_at) or now) > GRACE]:
+    if found := [row for row in parents if row.batch_id is None or now - (from_db(row.ended_at) or now) > GRACE]:
         advice = "Check that a worker is running. If one is, wake the job with `jobs run-now`."
         yield _problem(db, found, "for children that have ended", advice, ("run-now", found[0].id))
 
 
 def _in_cycles(parents: list[Any]) -> list[Any]:
     """Return the parents that wait for themselves, through other parents."""
-    waits_for: Mapping[int, int | None] = {row.id: row.waits_for for row in parents}
+    waits_for: Mapping[int, int | None] = {row.id: row.waits_for_id for row in parents}
     while len(rest := {id: child for id, child in waits_for.items() if child in waits_for}) < len(waits_for):
         waits_for = rest
     children = set(waits_for.values())

@@ -32,7 +32,8 @@ from rowlock.store.types import IS_SAGA, JobVersion, one_of, uncached
 _s, _member = schema.step.c, schema.batch_job.c
 _IS_OUTSTANDING = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OUTSTANDING))} AND j.{IS_SAGA}"
 COMPENSATION_JOBS = f"""
-SELECT m.job_id FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id JOIN rowlock_batch_job m ON m.batch = s.batch
+SELECT m.job_id FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id
+  JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
  WHERE {_IS_OUTSTANDING} AND j.compensation = '{Compensation.RUNNING}'"""
 """The query for the jobs that run an outstanding compensation."""
 
@@ -46,7 +47,8 @@ def protected(conn: Connection, db: SqlContext) -> list[int]:
 def _run_by(conn: Connection, db: SqlContext, ids: Sequence[int]) -> Sequence[Any]:
     """Return the outstanding compensations that these jobs run."""
     statement = f"""
-SELECT m.job_id AS child, s.job_id, s.name, s.batch FROM rowlock_batch_job m JOIN rowlock_step s ON s.batch = m.batch
+SELECT m.job_id AS child, s.job_id, s.name, s.batch_id
+  FROM rowlock_batch_job m JOIN rowlock_step s ON s.batch_id = m.batch_id
   JOIN rowlock_job j ON j.id = s.job_id WHERE m.job_id {db.dialect.in_ids(ids)} AND {_IS_OUTSTANDING}"""
     return fetch(conn, uncached(statement))
 
@@ -65,10 +67,10 @@ def drop(conn: Connection, db: Database, ids: Sequence[int]) -> None:
         conn.execute(
             select(schema.job.c.id).where(schema.job.c.id == row.job_id).with_for_update()
         )  # as `advance` does
-        change = schema.step.update().where(_s.job_id == row.job_id, _s.batch == row.batch)
+        change = schema.step.update().where(_s.job_id == row.job_id, _s.batch_id == row.batch_id)
         conn.execute(change.values(status=StepStatus.DROPPED.value))
     begun = f"""
-SELECT c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch
+SELECT c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
   JOIN rowlock_job c ON c.id = m.job_id
  WHERE s.job_id {db.dialect.in_ids(ids)} AND s.kind = '{StepKind.COMPENSATION}' AND c.state {one_of(ACTIVE)}"""
     if states := {row.id: row.state for row in fetch(conn, uncached(begun))}:
@@ -102,7 +104,7 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, obj
     elif state is State.DEAD:
         clause += ": a replay goes on with them, and repeats none that has succeeded"
         begun = f"""
-SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch
+SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
   JOIN rowlock_job c ON c.id = m.job_id
  WHERE s.job_id = :id AND s.kind = '{StepKind.COMPENSATION}' AND s.status = 'again'"""
         clause += "".join(
@@ -113,7 +115,7 @@ SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.b
 
 def _explain_own_job(conn: Connection, id: int) -> tuple[str, dict[str, object]] | None:
     """Return which compensation a job runs, if any."""
-    found = select(_s.job_id, _s.name, _s.status).join(schema.batch_job, _member.batch == _s.batch)
+    found = select(_s.job_id, _s.name, _s.status).join(schema.batch_job, _member.batch_id == _s.batch_id)
     row = conn.execute(found.where(_member.job_id == id, _s.kind == StepKind.COMPENSATION.value)).first()
     if row is None:
         return None

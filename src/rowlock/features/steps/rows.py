@@ -150,12 +150,14 @@ class Checkpoint(NamedTuple):
     signal_name: str | None = None
     """The name of the signal that ends the wait."""
     until: datetime | None = None
-    """When a sleep ends, or a wait for a signal times out. Children and failed calls get it from a replay."""
+    """When a sleep ends, or a wait for a signal times out."""
     batch: int | None = None
     in_order: bool = False
     """Whether the handler's own task or thread took the step. Every later attempt must then come to it."""
     is_optional: bool = False
     """Whether it came after a failure that is retried. The handler may then not come to it again."""
+    replayed_at: datetime | None = None
+    """When the job was last replayed, if this is a failed call or a wait for children."""
 
     @property
     def key(self) -> Key:
@@ -170,7 +172,7 @@ class Checkpoint(NamedTuple):
     @property
     def is_replayed_failure(self) -> bool:
         """Whether this is a failed call, and its job has been replayed since."""
-        return self.kind in CALLS and self.until is not None
+        return self.kind in CALLS and self.replayed_at is not None
 
     @property
     def is_progress(self) -> bool:
@@ -185,15 +187,15 @@ def _decode(row: Any) -> Checkpoint:
     if kind is StepKind.COMPENSATION:
         check_stored(call := StoredCall.decode(row.value), call.request)
     elif kind is StepKind.CHILDREN:
-        if Children.decode(row.value).children and row.batch is None:
+        if Children.decode(row.value).children and row.batch_id is None:
             raise ValueError("children need a batch")
     elif status is StepStatus.FAILED or (kind in CALLS and status is StepStatus.AGAIN):
         msgspec.json.decode(row.value, type=StepFailure)
     elif status is StepStatus.WAITING and row.until is None:
         raise ValueError("a wait needs an end")
-    wait = row.signal_name, row.until, row.batch
+    wait = row.signal_name, row.until, row.batch_id
     place = row.in_order > 0, row.in_order == OPTIONAL
-    return Checkpoint(row.name, kind, status, row.value, row.number, row.started_at, *wait, *place)
+    return Checkpoint(row.name, kind, status, row.value, row.number, row.started_at, *wait, *place, row.replayed_at)
 
 
 _c = schema.step.c

@@ -31,10 +31,9 @@ from rowlock.features.steps.rows import (
     StepStatus,
 )
 from rowlock.model.batched import batched
-from rowlock.model.context import headers_of
 from rowlock.model.log import log
 from rowlock.model.settlement import State
-from rowlock.model.steps import Compensation, run_number
+from rowlock.model.steps import Compensation
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
@@ -59,7 +58,7 @@ class Saved(NamedTuple):
 
 
 _s, _b = schema.step.c, schema.batch.c
-_SAVED = select(schema.step, _b.id.label("found_batch"), _b.ended_at).outerjoin(schema.batch, _b.id == _s.batch)
+_SAVED = select(schema.step, _b.id.label("found_batch"), _b.ended_at).outerjoin(schema.batch, _b.id == _s.batch_id)
 
 
 def load(conn: Connection, db: SqlContext, id: int) -> Saved:
@@ -68,12 +67,12 @@ def load(conn: Connection, db: SqlContext, id: int) -> Saved:
     steps = {step.key: step for _, step in ROW_FORMAT.read(db, rows)}
     readable = {(step.name, step.kind.value) for step in steps.values()}
     for row in rows:
-        if (row.name, row.kind) not in readable or row.batch != row.found_batch:
+        if (row.name, row.kind) not in readable or row.batch_id != row.found_batch:
             raise StepError(
                 f"Saved step {row.name!r} can't be read. Fix its row, or replay the job with --restart, which repeats "
                 "every step."
             )
-    return Saved(steps, {row.batch for row in rows if row.batch is not None and row.ended_at is None})
+    return Saved(steps, {row.batch_id for row in rows if row.batch_id is not None and row.ended_at is None})
 
 
 def reload(conn: Connection, db: SqlContext, record: Claimed) -> Saved:
@@ -101,8 +100,9 @@ def save(conn: Connection, db: SqlContext, record: Claimed, step: Checkpoint) ->
         "number": step.number,
         "in_order": OPTIONAL if step.is_optional else int(step.in_order),
         "signal_name": step.signal_name,
-        "batch": step.batch,
+        "batch_id": step.batch,
         "until": step.until and to_db(step.until),
+        "replayed_at": step.replayed_at and to_db(step.replayed_at),
         "started_at": to_db(step.started_at),
         "saved_at": to_db(db.clock.host_now()),
     }
@@ -124,11 +124,12 @@ def save_with_compensations(conn: Connection, db: SqlContext, record: Claimed, s
 def pass_point(conn: Connection, db: SqlContext, record: Claimed, steps: Sequence[Checkpoint]) -> bool:
     """Write the point of no return, or return False after a cancel. Raises `LeaseLost`, or `StepError` in a child."""
     member = schema.batch_job.c
+    batches = select(_b.id).where(_b.id == member.batch_id, member.job_id == record.id)
     with db.transaction(conn):
         hold(conn, db, record)
         if cancel_requested(conn, db, [record.id]):
             return False
-        if conn.scalar(select(_b.id).where(_b.id == member.batch, member.job_id == record.id, _b.parent.is_not(None))):
+        if conn.scalar(batches.where(_b.parent_id.is_not(None))):
             raise StepError(
                 "A child can't have a point of no return, because its parent could still compensate. Call "
                 "ctx.point_of_no_return() in the parent, before the child."
@@ -226,7 +227,7 @@ def take_signal(conn: Connection, db: SqlContext, record: Claimed, step: Checkpo
     """Save a wait, and mark the signal that has ended it."""
     with db.transaction(conn):
         save(conn, db, record, step)
-        conn.execute(_TAKE, {"id": signal_id, "run": run_number(headers_of(record.headers))})
+        conn.execute(_TAKE, {"id": signal_id, "run": record.run_number})
 
 
 def send(conn: Connection, db: SqlContext, id: int, name: str, value: str, dedupe: str | None = None) -> None:
@@ -258,7 +259,7 @@ def discard_signal(conn: Connection, db: SqlContext, id: int, signal_id: int) ->
 
 def end_sleeps(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     """Let the sleeps of these locked jobs end now."""
-    _end_waits(conn, db, ids, StepKind.SLEEP)
+    _end_waits(conn, db, ids, StepKind.SLEEP, "until")
 
 
 def failures_to_force(conn: Connection, id: int) -> tuple[list[Any], list[str], bool]:
@@ -304,7 +305,7 @@ def replay_failures(conn: Connection, db: SqlContext, ids: Sequence[int], *, for
             _reopen(conn, id, failed, at_once=False)
             conn.execute(schema.step.delete().where(_s.job_id == id, _s.kind == START))  # such as a failed alert's
     conn.execute(schema.step.delete().where(these, call & uncaught | (_s.kind == FATAL)))
-    conn.execute(schema.step.update().where(these, call, caught).values(until=database_now(conn, db)))
+    conn.execute(schema.step.update().where(these, call, caught).values(replayed_at=database_now(conn, db)))
 
 
 def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
@@ -312,14 +313,15 @@ def replay_children(conn: Connection, db: SqlContext, ids: Sequence[int]) -> Non
 
     No worker has passed on the cancel of such a job yet. The step stays waiting, so that a second cancel is found.
     """
-    transitions.WAKE.apply(conn, db, _end_waits(conn, db, ids, StepKind.CHILDREN))
+    transitions.WAKE.apply(conn, db, _end_waits(conn, db, ids, StepKind.CHILDREN, "replayed_at"))
 
 
-def _end_waits(conn: Connection, db: SqlContext, ids: Sequence[int], kind: StepKind) -> Sequence[int]:
-    """Let the waits of one kind end now. Return the jobs that have one."""
+def _end_waits(conn: Connection, db: SqlContext, ids: Sequence[int], kind: StepKind, column: str) -> Sequence[int]:
+    """End the waits of one kind, by setting this column to now. Return the jobs that have one."""
     waiting = [_s.kind == kind.value, _s.status == StepStatus.WAITING.value]
     if found := conn.execute(select(_s.job_id).where(_s.job_id.in_(ids), *waiting)).scalars().all():
-        conn.execute(schema.step.update().where(_s.job_id.in_(found), *waiting).values(until=database_now(conn, db)))
+        change = schema.step.update().where(_s.job_id.in_(found), *waiting)
+        conn.execute(change.values({column: database_now(conn, db)}))
     return found
 
 

@@ -149,7 +149,7 @@ class Waiting:
             return []
         if (batch := step.batch) is None:
             return []
-        if step.status is StepStatus.AGAIN or step.until is not None:  # the job has been replayed
+        if step.status is StepStatus.AGAIN or step.replayed_at is not None:
             yield from self._wait_again(step, Replay(self._db, KnownVersions(self._app, self._db)))
         if step.status is StepStatus.WAITING and batch in journal.open_batches:
             if self._is_retry:
@@ -227,7 +227,7 @@ class Waiting:
                 raise ArgumentError(f'Child {job.name!r} returns a value that isn\'t kept. Add keep_result="1h" to it.')
 
     def _wait_again(self, step: Checkpoint, replay: Replay | None) -> Operation[None]:
-        journal, waiting = self._journal, step._replace(status=StepStatus.WAITING, until=None)
+        journal, waiting = self._journal, step._replace(status=StepStatus.WAITING, replayed_at=None)
         try:
             yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
         except children.StillCancelling:

@@ -27,7 +27,7 @@ IS_WAIT = "nullif(w.status, 'waiting') IS NULL"
 It rules out the index of all waits. With old statistics, a planner would read that whole index for each job.
 """
 WAITS = f"SELECT 1 FROM rowlock_step w WHERE w.job_id = id AND {IS_WAIT}"
-_IS_WORK = "(l.kind IN ('start', 'step', 'transaction', 'sleep', 'signal', 'children') OR l.batch IS NOT NULL)"
+_IS_WORK = "(l.kind IN ('start', 'step', 'transaction', 'sleep', 'signal', 'children') OR l.batch_id IS NOT NULL)"
 _IS_UNFINISHED = """(l.status = 'again' OR (l.kind = 'start' AND NOT EXISTS (
 SELECT 1 FROM rowlock_step d WHERE d.job_id = l.job_id AND d.name = l.name AND d.kind IN ('step', 'transaction'))))"""
 LATEST_STEP = f"""(

@@ -224,7 +224,7 @@ def cancel_or_request(
     if to_request := sorted(id for id, state in changed.items() if state is State.RUNNING):
         db.dialect.note_cancels(conn, db, to_request, audit.by)
         if force:
-            conn.execute(uncached(f"UPDATE rowlock_cancel SET forced = 1 WHERE id {db.dialect.in_ids(to_request)}"))
+            conn.execute(uncached(f"UPDATE rowlock_cancel SET forced = 1 WHERE job_id {db.dialect.in_ids(to_request)}"))
         if not db.in_transaction(conn):
             db.has_requested_cancels = True
     if changed:

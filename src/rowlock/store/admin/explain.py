@@ -121,7 +121,7 @@ def _explain(
 ) -> Explanation:
     payload_schemas.load(conn, db, [record.fingerprint])
     id, now = record.id, database_now(conn, db)
-    asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
+    asked = conn.execute(select(schema.cancel).where(schema.cancel.c.job_id == id)).first()
     if record.state is State.PENDING and asked is not None:
         answer = _Answer(Reason.CANCEL_ASKED, [_cancel_clause(asked), "a worker cancels it within 5 s"], _cancel(asked))
     elif expired := _expired(record, now):

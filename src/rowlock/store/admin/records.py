@@ -12,7 +12,6 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
 from rowlock.model.batched import batched
-from rowlock.model.context import headers_of
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
@@ -89,8 +88,12 @@ class JobRecord:
     """The progress that the last attempt reported. Only `jobs.get` loads it."""
     result_expires_at: datetime | None = None
     """When the job's stored result expires. Only `jobs.get` loads it."""
-    batch: int | None = None
-    """The id of the job's batch, for `app.batches.get`. Only `jobs.get` loads it."""
+    batch_id: int | None = None
+    """The batch that the job was enqueued with, for `app.batches.get`."""
+    run_number: int = 1
+    """1 at first, and one more after each `continue_as_new` or restart."""
+    continued_at: datetime | None = None
+    """When the job last continued as new. None if it never has."""
 
     @property
     def is_compensating(self) -> bool:
@@ -156,9 +159,8 @@ def get(conn: Connection, db: Database, id: int) -> JobRecord:
     if row is None:
         raise no_record(db, id)
     record = _records(conn, [row])[0]
-    headers = headers_of(record.headers)
     for feature in db.features:
-        record = replace(record, **feature.record_fields(conn, id, headers))
+        record = replace(record, **feature.record_fields(conn, id))
     return record
 
 
@@ -339,7 +341,7 @@ def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
 
 def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values = {name: as_str(value) for name, value in row._asdict().items()}
-    values["state"] = State(values["state"])
+    values |= {"state": State(values["state"]), "run_number": row.run_number or 1}
     if values["state"] is State.PENDING and row.compensation == Compensation.RUNNING:
         wait = wait if wait and wait.startswith("compensation") else "its compensations"
     return JobRecord(**values, error_location=location, waits_for=wait)

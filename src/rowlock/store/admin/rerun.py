@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from types import SimpleNamespace
@@ -12,12 +11,9 @@ from sqlalchemy import ColumnElement, column, func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.batches import HEADER
-from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job_options import InsertPolicy
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.model.steps import RUN_HEADER
 from rowlock.store import schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.replay import RunAgain
@@ -25,7 +21,7 @@ from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.connections.operation import Operation, Step
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import sagas
-from rowlock.store.jobs.insert import Insertion
+from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.jobs.transitions import RERUN
 from rowlock.store.types import as_str, uncached
 
@@ -71,9 +67,8 @@ class Rerun(RunAgain):
         copies: dict[int, int] = {}
         for policy, group in groupby(self._read(conn, planned.ids), self._policy):
             originals = list(group)
-            insertion = Insertion(self.db, policy, [_copy(each) for each in originals])
-            insertion.join(conn)
-            for original, enqueued in zip(originals, insertion.results(), strict=True):
+            results = insert_jobs(conn, self.db, policy, [_copy(each) for each in originals])
+            for original, enqueued in zip(originals, results, strict=True):
                 (copies if enqueued.created else planned.conflicts)[original.id] = enqueued.id
         return planned._replace(ids=list(copies), new_ids=tuple(copies.values()))
 
@@ -97,7 +92,6 @@ class Rerun(RunAgain):
 
 
 def _copy(row: Any) -> EnqueueRequest:
-    headers = {name: value for name, value in headers_of(row.headers).items() if name not in {HEADER, RUN_HEADER}}
     return EnqueueRequest(
         payload=row.payload,
         fingerprint=row.fingerprint,
@@ -106,7 +100,7 @@ def _copy(row: Any) -> EnqueueRequest:
         delay_ms=None,
         priority=row.priority,
         queue=row.queue,
-        headers=json.dumps(headers, separators=(",", ":")) if headers else None,
+        headers=row.headers,
         lock=row.lock_name,
         limit=row.limit_name,
     )

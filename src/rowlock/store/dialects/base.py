@@ -334,7 +334,7 @@ class Dialect(ABC):
         This also works on a caller's connection. It blocks only on an uncommitted cancel of the same job.
         """
         rows = ", ".join(f"({id_}, {self.callers_now(db)}, :by)" for id_ in ids)
-        statement = f"INSERT INTO rowlock_cancel (id, asked_at, asked_by) VALUES {rows} ON CONFLICT (id) DO NOTHING"
+        statement = f"INSERT INTO rowlock_cancel (job_id, asked_at, asked_by) VALUES {rows} ON CONFLICT DO NOTHING"
         conn.execute(text(statement), {"by": by} | db.now_params())
 
     # --- job versions (S7) ------------------------------------------------------------------------------

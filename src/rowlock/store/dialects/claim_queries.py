@@ -141,6 +141,8 @@ def claimed_from(row: Any, source: Source, *, token: str, waited: float, leased_
         suspect=row.suspicion,
         leased_at=leased_at,
         has_steps=row.checkpoint_at is not None,
+        batch_id=row.batch_id,
+        run_number=row.run_number or 1,
     )
 
 

@@ -34,13 +34,14 @@ class CancelledPage(NamedTuple):
 
 def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     """Return the ids that have a cancel request. Takes no lock."""
-    statement = f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"
+    statement = f"SELECT job_id FROM rowlock_cancel WHERE job_id {db.dialect.in_ids(sorted(ids))}"
     return set(conn.exec_driver_sql(statement).scalars())  # not `text`, which would cache each list of ids
 
 
 def cancels_of_running(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, CancelKind]:
     """Return the jobs that a cancel request stops. Takes no lock."""
-    rows = fetch(conn, uncached(f"SELECT id, forced FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
+    statement = f"SELECT job_id AS id, forced FROM rowlock_cancel WHERE job_id {db.dialect.in_ids(sorted(ids))}"
+    rows = fetch(conn, uncached(statement))
     late = sagas.among(conn, db, [row.id for row in rows], [Compensation.PAST_POINT])
     found = {row.id: CancelKind.FORCED if row.forced else CancelKind.PLAIN for row in rows if row.id not in late}
     for kind, values in ((CancelKind.IN_SAGA, transitions.SAGA), (CancelKind.FORCED, [Compensation.DROPPED])):
@@ -51,19 +52,19 @@ def cancels_of_running(conn: Connection, db: SqlContext, ids: Collection[int]) -
 
 def any_request(db: SqlContext) -> str:
     """Return a probe's query that selects the current time if any cancel request exists."""
-    return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_cancel ORDER BY id LIMIT 1"
+    return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_cancel ORDER BY job_id LIMIT 1"
 
 
 def lock_requests(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[int]:
     """Lock the cancel requests of these jobs, except locked ones, so that `forget` doesn't wait for a new cancel."""
-    statement = f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(ids)} {db.dialect.skip_locked()}"
-    return [row.id for row in fetch(conn, uncached(statement))]
+    statement = f"SELECT job_id FROM rowlock_cancel WHERE job_id {db.dialect.in_ids(ids)} {db.dialect.skip_locked()}"
+    return [row.job_id for row in fetch(conn, uncached(statement))]
 
 
 def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Delete the cancel requests of these jobs."""
     if ids:
-        conn.execute(uncached(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
+        conn.execute(uncached(f"DELETE FROM rowlock_cancel WHERE job_id {db.dialect.in_ids(sorted(ids))}"))
 
 
 def discard_late(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
@@ -89,10 +90,8 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
     A job that succeeded, or whose handler returned `Dead`, keeps its state. So does a saga whose handler may still be
     running. Other sagas compensate, and the other jobs become cancelled.
     """
-    page = fetch(
-        conn, uncached(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
-    )
-    ids = [row.id for row in page]
+    page = uncached(f"SELECT job_id FROM rowlock_cancel WHERE job_id > :after ORDER BY job_id LIMIT {PAGE}")
+    ids = [row.job_id for row in fetch(conn, page, {"after": after})]
     following = ids[-1] if len(ids) == PAGE else None
     if not ids:
         return CancelledPage([], None)

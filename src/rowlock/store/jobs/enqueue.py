@@ -1,7 +1,11 @@
-"""Write the records of an enqueue, in the caller's transaction or in a short one of Rowlock's own."""
+"""Write the records of an enqueue, in the caller's transaction or in a short one of Rowlock's own.
+
+Every job is inserted through this module, so that the features' hook `enqueue_writes` sees all of them.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -12,16 +16,19 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import TransactionConflict
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
+from rowlock.model.job_options import InsertPolicy
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.installation import last_tables_id
 from rowlock.store.connections.operation import On, Operation, Step, check_database
-from rowlock.store.feature import EnqueueWrites, Requests
+from rowlock.store.feature import EnqueueWrites, NewJobs
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.payload_schemas import save_for_enqueue
+from rowlock.store.sql_context import SqlContext
 
-Insertions = dict[Job[Any, Any], Insertion]
+Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
 Results = dict[Job[Any, Any], list[Enqueued]]
+_ByJob = dict[Job[Any, Any], tuple[InsertPolicy, Sequence[EnqueueRequest]]]
 
 
 def enqueue(db: Database, requests: Requests, caller: Connection | None = None) -> Operation[Results]:
@@ -31,13 +38,14 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
     `operation.run`, and any error with which a feature rejects the enqueue.
     """
     _check_expiry(db, requests)
-    extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
+    jobs = _by_job(requests)
+    extra = _feature_writes(db, jobs.values())
     if caller is not None:
-        if not extra and (written := (yield from _join_unchecked(db, requests))):
+        if not extra and (written := (yield from _join_unchecked(db, jobs))):
             return written
         yield from check_database(db)
     yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema for job in requests}, caller)
-    insertions = _insertions(db, requests)
+    insertions = {job: Insertion(db, *each) for job, each in jobs.items()}
     several = bool(extra) or len(insertions) > 1
 
     def write_together(conn: Connection) -> Results:
@@ -52,21 +60,47 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
             return (yield Step(write_together, On.OWN))
         yield Step(first.write_alone, On.OWN)
     else:
-        yield from _join_all(db, requests, insertions, extra, caller)
+        yield from _join_all(db, insertions.values(), extra, caller)
     return {job: each.results() for job, each in insertions.items()}
 
 
 def write_in_transaction(conn: Connection, db: Database, requests: Requests) -> Results:
     """Insert jobs in an open transaction on Rowlock's own connection. Their payload schemas must be saved."""
-    extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
+    insertions = {job: Insertion(db, *each) for job, each in _by_job(requests).items()}
+    _write(conn, db, insertions.values(), own=True)
+    return {job: each.results() for job, each in insertions.items()}
+
+
+def insert_jobs(
+    conn: Connection,
+    db: SqlContext,
+    job: InsertPolicy,
+    requests: Sequence[EnqueueRequest],
+    *,
+    own: bool = False,
+    exact: bool = False,
+) -> list[Enqueued]:
+    """Insert jobs that Rowlock creates itself, in the open transaction.
+
+    `own` says that this is never a caller's transaction. With `exact`, a `run_at` in the past is kept.
+    """
+    insertion = Insertion(db, job, requests, exact=exact)
+    _write(conn, db, [insertion], own=own)
+    return insertion.results()
+
+
+def _write(conn: Connection, db: SqlContext, insertions: Collection[Insertion], *, own: bool) -> None:
+    extra = _feature_writes(db, [(each.job, each.requests) for each in insertions])
     for writes in extra:
         writes.before_insert(conn)
-    insertions = _insertions(db, requests)
-    for insertion in insertions.values():
-        insertion.write_alone(conn)
+    for insertion in insertions:
+        (insertion.write_alone if own else insertion.join)(conn)
     for writes in extra:
-        writes.after_insert(conn, _with_results(requests, insertions))
-    return {job: each.results() for job, each in insertions.items()}
+        writes.after_insert(conn, _with_results(insertions))
+
+
+def _feature_writes(db: SqlContext, jobs: NewJobs) -> list[EnqueueWrites]:
+    return [writes for feature in db.features if (writes := feature.enqueue_writes(db, jobs)) is not None]
 
 
 def _check_expiry(db: Database, requests: Requests) -> None:
@@ -76,36 +110,36 @@ def _check_expiry(db: Database, requests: Requests) -> None:
                 request.check_expiry(job.name, db.clock.host_now())
 
 
-def _join_unchecked(db: Database, requests: Requests) -> Operation[Results]:
+def _join_unchecked(db: Database, jobs: _ByJob) -> Operation[Results]:
     """Try an INSERT that checks the caller's database itself, which saves a round trip. Return nothing if it can't."""
-    if db.dialect.enqueue.checks_database and len(requests) == 1:
-        [(job, of_job)] = requests.items()
+    if db.dialect.enqueue.checks_database and len(jobs) == 1:
+        [(job, (policy, of_job))] = jobs.items()
         if len(of_job) == 1 and job._parameters.fingerprint in db.payload_schemas:
-            insertion = Insertion(db, job._insert_policy, of_job)
+            insertion = Insertion(db, policy, of_job)
             if (yield Step(lambda conn: insertion.join_if_at(conn, last_tables_id(conn, db)))):
                 return {job: insertion.results()}
     return {}
 
 
-def _insertions(db: Database, requests: Requests) -> Insertions:
-    """Return the insertions sorted by job name, so that two enqueues with keys can't deadlock."""
-    return {job: Insertion(db, job._insert_policy, requests[job]) for job in sorted(requests, key=attrgetter("name"))}
+def _by_job(requests: Requests) -> _ByJob:
+    """Return the requests with their policies, sorted by job name, so that two enqueues with keys can't deadlock."""
+    return {job: (job._insert_policy, requests[job]) for job in sorted(requests, key=attrgetter("name"))}
 
 
 def _join_all(
-    db: Database, requests: Requests, insertions: Insertions, extra: list[EnqueueWrites], caller: Connection
+    db: Database, insertions: Collection[Insertion], extra: list[EnqueueWrites], caller: Connection
 ) -> Operation[None]:
     try:
         for writes in extra:
             yield Step(writes.before_insert)
-        for insertion in insertions.values():
+        for insertion in insertions:
             yield from _join(db, insertion, caller)
         if db.has_requested_cancels:
-            yield from _refuse_lost_replacement(db, _with_results(requests, insertions))
+            yield from _refuse_lost_replacement(db, _with_results(insertions))
         for writes in extra:
-            yield Step(partial(writes.after_insert, jobs=_with_results(requests, insertions)))
+            yield Step(partial(writes.after_insert, jobs=_with_results(insertions)))
     except Exception:  # the caller may catch the error and commit
-        for insertion in insertions.values():
+        for insertion in insertions:
             if not caller.invalidated:
                 yield Step(insertion.undo)
         raise
@@ -123,8 +157,8 @@ def _refuse_lost_replacement(db: Database, jobs: list[tuple[EnqueueRequest, Enqu
             )
 
 
-def _with_results(requests: Requests, insertions: Insertions) -> list[tuple[EnqueueRequest, Enqueued]]:
-    return [pair for job, each in insertions.items() for pair in zip(requests[job], each.results(), strict=True)]
+def _with_results(insertions: Collection[Insertion]) -> list[tuple[EnqueueRequest, Enqueued]]:
+    return [pair for each in insertions for pair in zip(each.requests, each.results(), strict=True)]
 
 
 def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:

@@ -49,6 +49,8 @@ def check_stored(job: InsertPolicy, request: EnqueueRequest) -> None:
             check_text(text, what="an option", high=high)
     if any("\0" in text for text in (request.payload, request.headers, request.lock, request.limit) if text):
         raise ValueError("a string has a NUL character")
+    if request.batch is not None:
+        raise ValueError("a stored call has no batch")
     if any(len(text) > KEY_BYTES for text in (request.lock, request.limit) if text):
         raise ValueError("a lock or a limit is too long")
     check_int(request.priority, what="priority", low=0, high=PRIORITY_MAX)
@@ -65,14 +67,14 @@ def check_stored(job: InsertPolicy, request: EnqueueRequest) -> None:
 class Insertion:
     """The insert of one enqueue's jobs, which tracks the deduplication keys that are still unresolved.
 
-    Every job is written here, including those that features enqueue. With `exact`, a `run_at` in the past is kept.
+    Only `enqueue.py` creates one, and runs the features' hook around it. With `exact`, a `run_at` in the past is kept.
     """
 
     def __init__(
         self, db: SqlContext, job: InsertPolicy, requests: Sequence[EnqueueRequest], *, exact: bool = False
     ) -> None:
         self._db = db
-        self._job = job
+        self.job, self.requests = job, requests
         self._deadline = time.monotonic() + db.wait_ms / 1000
         self._prefix = secrets.token_hex(12)
         self._rows = [
@@ -92,6 +94,7 @@ class Insertion:
                 exact=exact,
                 lock_name=each.lock,
                 limit_name=each.limit,
+                batch_id=None if each.batch is None else each.batch.id,
             )
             for number, each in enumerate(requests)
         ]
@@ -147,7 +150,7 @@ class Insertion:
         if self._keyed:
             self._find_duplicates(conn)
             if ordinary := sorted(self._keyed.keys() - self._debounced):
-                self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, ordinary)
+                self._db.dialect.enqueue.reserve_keys(conn, self._db, self.job.name, ordinary)
             self._skip_busy_debounced(conn)
         while self._keyed and self._db.dialect.enqueue.needs_savepoint(conn, self._db):
             self._insert_in_savepoint(conn)
@@ -168,7 +171,7 @@ class Insertion:
         INSERT never blocks. An error on the caller's connection is returned instead of raised, so that `own` isn't
         invalidated.
         """
-        dialect, names = self._db.dialect, self._job.names
+        dialect, names = self._db.dialect, self.job.names
         while self._keyed:
             missing = sorted(self._keyed)
             with dialect.enqueue.lock_keys(own, self._db, names[0], missing):
@@ -207,7 +210,7 @@ class Insertion:
 
     def _find_duplicates(self, conn: Connection) -> None:
         """Look for records that count as duplicates, without a lock."""
-        self._record_duplicates(self._db.dialect.enqueue.find_active(conn, self._job.names, sorted(self._keyed)))
+        self._record_duplicates(self._db.dialect.enqueue.find_active(conn, self.job.names, sorted(self._keyed)))
         self._record_duplicates(self._recent(conn, sorted(self._keyed)))
 
     def _record_duplicates(self, active: Sequence[KeyedJob]) -> None:
@@ -223,7 +226,7 @@ class Insertion:
     def _skip_busy_debounced(self, conn: Connection) -> None:
         """Insert no job for a debounced key that another transaction holds. A worker merges the stored call later."""
         if keys := sorted(key for key in self._keyed if key in self._debounced):
-            busy = self._db.dialect.enqueue.busy_keys(conn, self._db, self._job.name, keys)
+            busy = self._db.dialect.enqueue.busy_keys(conn, self._db, self.job.name, keys)
             self._record_duplicates([KeyedJob(key, NO_ID, State.PENDING) for key in busy])
 
     def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[KeyedJob]:
@@ -231,7 +234,7 @@ class Insertion:
         keys = [key for key in keys if key not in self._debounced]
         if not self.windowed or not keys:
             return ()
-        return self._db.dialect.enqueue.find_recent(conn, self._db, self._job.names, keys, self._job.dedupe_ms)
+        return self._db.dialect.enqueue.find_recent(conn, self._db, self.job.names, keys, self.job.dedupe_ms)
 
     # --- writing ------------------------------------------------------------------------------------------
 
@@ -254,7 +257,7 @@ class Insertion:
         """Find or insert the keys in Rowlock's own transaction. Debounced keys wait for no other transaction."""
         self._find_duplicates(conn)
         if self._keyed:
-            with self._db.dialect.enqueue.lock_keys(conn, self._db, self._job.name, sorted(self._keyed)):
+            with self._db.dialect.enqueue.lock_keys(conn, self._db, self.job.name, sorted(self._keyed)):
                 self._skip_busy_debounced(conn)
                 self._insert_keyed(conn, conn)
 
@@ -318,7 +321,7 @@ class Insertion:
     def _raise_after_deadline(self) -> None:
         if self._keyed and time.monotonic() >= self._deadline:
             raise EnqueueBusy(
-                f"Job {self._job.name!r} wasn't enqueued, because other enqueues of the same key kept conflicting for "
+                f"Job {self.job.name!r} wasn't enqueued, because other enqueues of the same key kept conflicting for "
                 f"{self._db.wait_ms} ms (job.enqueue_wait_ms). Try again."
             )
 

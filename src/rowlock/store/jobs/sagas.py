@@ -12,9 +12,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import StepError
 from rowlock.model.batched import batched
-from rowlock.model.context import headers_of
 from rowlock.model.error_text import class_path
-from rowlock.model.steps import CONTINUED_HEADER
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.transitions import CLOSED, GIVEN_UP, SAGA
 from rowlock.store.sql_context import SqlContext
@@ -57,31 +55,31 @@ def _parents(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int
     parents: dict[int, list[int]] = {}
     for part in batched(sorted(ids), db.dialect.max_batch):
         statement = (
-            "SELECT m.job_id, b.parent FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch"
-            f" WHERE m.job_id {db.dialect.in_ids(part)} AND b.parent IS NOT NULL"
+            "SELECT m.job_id, b.parent_id FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch_id"
+            f" WHERE m.job_id {db.dialect.in_ids(part)} AND b.parent_id IS NOT NULL"
         )
         for row in fetch(conn, uncached(statement)):
-            parents.setdefault(row.job_id, []).append(row.parent)
+            parents.setdefault(row.job_id, []).append(row.parent_id)
     return parents
 
 
 def continued(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, str]:
     """Return a refusal for each of these jobs that has continued as new."""
-    rows = fetch(conn, uncached(db.dialect.select_jobs("id, headers", sorted(ids))))
+    rows = fetch(conn, uncached(db.dialect.select_jobs("id, continued_at", sorted(ids))))
     why = "it has continued as new, so it would skip the work of its earlier runs. Enqueue a new job instead."
-    return {row.id: why for row in rows if CONTINUED_HEADER in headers_of(row.headers)}
+    return {row.id: why for row in rows if row.continued_at is not None}
 
 
 def unwanted_children(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, str]:
     """Return a refusal for each of these jobs whose parents have all given up, or begun another run."""
     statement = f"""
-SELECT m.job_id, b.parent, p.id, p.compensation FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch
-  LEFT JOIN rowlock_step s ON s.batch = b.id LEFT JOIN rowlock_job p ON p.id = s.job_id
- WHERE m.job_id {db.dialect.in_ids(sorted(ids))} AND b.parent IS NOT NULL"""
+SELECT m.job_id, b.parent_id, p.id, p.compensation FROM rowlock_batch_job m JOIN rowlock_batch b ON b.id = m.batch_id
+  LEFT JOIN rowlock_step s ON s.batch_id = b.id LEFT JOIN rowlock_job p ON p.id = s.job_id
+ WHERE m.job_id {db.dialect.in_ids(sorted(ids))} AND b.parent_id IS NOT NULL"""
     rows = fetch(conn, uncached(statement))
     wanted = {row.job_id for row in rows if row.id is not None and row.compensation not in GIVEN_UP}
     why = "it is a part of job {}, which has given it up. Only that job can be restarted, which repeats every step."
-    return {row.job_id: why.format(row.parent) for row in rows if row.job_id not in wanted}
+    return {row.job_id: why.format(row.parent_id) for row in rows if row.job_id not in wanted}
 
 
 def stopped(conn: Connection, db: SqlContext) -> tuple[int, int | None]:

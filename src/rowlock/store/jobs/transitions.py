@@ -145,9 +145,10 @@ WAKE = Transition(
 
 SAVE_COMPENSATIONS = Transition((RUNNING,), _BEFORE_POINT, None, "expires_at = NULL")
 PASS_POINT = Transition((RUNNING,), _BEFORE_POINT, None, "compensation = 'past_point', expires_at = NULL")
-_NEXT_RUN = f"compensation = nullif(compensation, 'past_point'), error_category = NULL, {_NO_ERROR}, {_FRESH}"
-CONTINUE_AS_NEW = Transition((PENDING,), _RUNNABLE, None, _NEXT_RUN)
-START_OVER = Transition((PENDING,), _NO_SAGA, None, "compensation = NULL, run_at = :now")
+_NEXT_RUN = "run_number = coalesce(run_number, 1) + 1"
+_AS_NEW = f"compensation = nullif(compensation, 'past_point'), error_category = NULL, {_NO_ERROR}, {_FRESH}"
+CONTINUE_AS_NEW = Transition((PENDING,), _RUNNABLE, None, f"{_NEXT_RUN}, {_AS_NEW}, continued_at = run_at")
+START_OVER = Transition((PENDING,), _NO_SAGA, None, f"{_NEXT_RUN}, compensation = NULL, run_at = :now")
 _BEGIN = "compensation = 'running', attempt = 0"
 COMPENSATE = Transition((PENDING,), _OUTSTANDING, PENDING, _BEGIN, hold=Hold.COMPENSATION)
 _COMPENSATED = "compensation = 'done', checkpoint_at = :now"  # retention counts from the checkpoint

@@ -17,10 +17,9 @@ from rowlock.features.debounce.successors import arguments_after
 from rowlock.features.steps.codecs import signal_type
 from rowlock.features.steps.inspection import JobSteps, of_job
 from rowlock.features.steps.operations import Steps
-from rowlock.model.context import headers_of
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
-from rowlock.model.steps import CONTINUED_HEADER, declared_signals, run_number
+from rowlock.model.steps import declared_signals
 from rowlock.model.validation import with_stop
 from rowlock.store.admin import audit
 from rowlock.store.admin.explain import Reason
@@ -83,11 +82,11 @@ def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Timelin
 
 
 def _open_wait(record: JobRecord, saved: JobSteps, now: datetime) -> OpenWait | None:
-    sent, run = {each.name for each in saved.signals}, run_number(headers_of(record.headers))
+    sent = {each.name for each in saved.signals}
     for step in reversed(saved.steps):
         is_open = step.status == "waiting" and step.until is not None and step.until > now
         if is_open and step.signal and step.signal not in sent:
-            token = sha256(f"{run} {step.started_at} {step.name}".encode()).hexdigest()
+            token = sha256(f"{record.run_number} {step.started_at} {step.name}".encode()).hexdigest()
             return OpenWait(step.signal, token)
     return None
 
@@ -132,7 +131,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         actions.insert(1, "replay_forced")
     if saved.parents and page.db.run(needed, [id]):
         actions = [each for each in actions if each not in {"cancel", "compensate", "purge"}]
-    if CONTINUED_HEADER in headers_of(found.headers):
+    if record.continued_at is not None:
         actions = [each for each in actions if each != "rerun"]
     if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
         actions = [each for each in actions if each != "run_now"]  # the job would only wait again
@@ -154,7 +153,6 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         signals={name: type for name, type in types.items() if type not in _BUTTONS},
         signal_buttons={name: _BUTTONS[type] for name, type in types.items() if type in _BUTTONS},
         wait=_open_wait(found, saved, now),
-        run_number=run_number(headers_of(found.headers)),
         stored=stored,
         limit=from_ms(record.timeout_ms),
         headers=headers(record),

@@ -17,8 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from rowlock.model.attachments import Attachment
-from rowlock.model.batches import batch_id
-from rowlock.model.context import Context, ContextBackend, ProcessContext, headers_of
+from rowlock.model.context import Context, ContextBackend, ProcessContext
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
@@ -355,7 +354,7 @@ class Attempt(ContextBackend[HandlerTransaction]):
 
     def _ends_at_once(self, end: End) -> bool:
         """Return whether nothing follows this outcome: no retry, no compensation, and no batch's callback or parent."""
-        is_awaited = Fact.SAGA in self.facts or batch_id(headers_of(self.record.headers)) is not None
+        is_awaited = Fact.SAGA in self.facts or self.record.batch_id is not None
         return not is_awaited and all(self.owner.is_final(part, end) for part in self.parts)
 
     def stop_waiting(self, *, abandoned: bool = False) -> None:
@@ -554,6 +553,8 @@ class Attempt(ContextBackend[HandlerTransaction]):
                 queue=record.queue,
                 run_at=run_at or now,
                 headers=record.headers,
+                batch_id=record.batch_id,
+                run_number=record.run_number,
                 state=self.owner.resources.state,
                 database=db.name,
                 schema=db.tenant,

@@ -25,7 +25,8 @@ _FIELDS = ("id", "job", "key", "attempt", "attempt_id", "max_attempts", "deadlin
 def fields_of(context: Context) -> dict[str, Any]:
     """Return the arguments that create a copy of the context in another process."""
     fields = {name: getattr(context, name) for name in _FIELDS}
-    return fields | {"headers": dict(context.headers), "database": context.database}
+    relations = {"batch_id": context.batch and context.batch.id, "run_number": context.run_number}
+    return fields | relations | {"headers": dict(context.headers), "database": context.database}
 
 
 class Setup(NamedTuple):

@@ -60,7 +60,7 @@ def _claimed_columns(now: str) -> str:
     """Return what a claim reads of a job. `attempt` is already incremented."""
     return f"""t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt,
        t.max_attempts, t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, t.suspicion, t.checkpoint_at,
-       TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us"""
+       t.batch_id, t.run_number, TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us"""
 
 
 @lru_cache(maxsize=8)
@@ -212,7 +212,7 @@ def insert(
     params: dict[str, Any] = {"job": first.job}
     params |= {"max_attempts": first.max_attempts, "timeout": first.timeout_ms}
     marks: dict[str, str] = {}
-    more = ("lock_name", "limit_name", "wait_key") if any(row.is_limited for row in rows) else ()
+    more = ("lock_name", "limit_name", "wait_key", "batch_id") if any(row.has_extras for row in rows) else ()
     if any(row.expires_at for row in rows):
         more = (*more, "expires_at")
         rows = [row._replace(expires_at=row.expires_at and to_db(row.expires_at)) for row in rows]

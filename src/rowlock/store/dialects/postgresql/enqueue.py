@@ -36,12 +36,12 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:
             given = {name: value for name, value in rows[0]._asdict().items() if value is not None}
-            statement = sql.insert_one(now, tuple(given), rows[0].exact, rows[0].is_limited)
+            statement = sql.insert_one(now, tuple(given), rows[0].exact, rows[0].has_extras)
             params = given | db.now_params()
         else:
             arrays = sql.arrays_of(rows)
             params = rows[0]._asdict() | arrays | db.now_params()
-            statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.is_limited for row in rows))
+            statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.has_extras for row in rows))
         due = {row.queue for row in rows if row.exact or not (row.run_at or row.delay_ms)}
         with self._to_notify(conn, db, due) as queues:
             if queues:

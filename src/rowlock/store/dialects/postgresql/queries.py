@@ -91,7 +91,7 @@ def _start(ids: str, now: str) -> str:
  WHERE t.id = ANY(ARRAY({ids}))
 RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
           t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited, t.suspicion, t.checkpoint_at,
-          {IS_CANCELLED} AS cancelled"""
+          t.batch_id, t.run_number, {IS_CANCELLED} AS cancelled"""
 
 
 @lru_cache(maxsize=16)
@@ -178,6 +178,7 @@ _ROW_TYPES = {
     "lock_name": "text",
     "limit_name": "text",
     "expires_at": "timestamptz",
+    "batch_id": "bigint",
 }
 """The values of a row that may differ within one INSERT, and their types."""
 
@@ -187,10 +188,10 @@ def _due(run_at: str, delay_ms: str, now: str, exact: bool) -> str:
 
 
 @lru_cache(maxsize=128)
-def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool) -> str:
+def insert_one(now: str, given: tuple[str, ...], exact: bool, extras: bool) -> str:
     """Build a single-row INSERT. The `given` values are parameters, and the others are NULL."""
     value = {name: f"CAST({f':{name}' if name in given else 'NULL'} AS {kind})" for name, kind in _ROW_TYPES.items()}
-    columns, values = _limited(value) if limited else ("", "")
+    columns, values = _extras(value) if extras else ("", "")
     return f"""{_INSERT.format(more=columns)}
 VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
@@ -199,11 +200,11 @@ VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pendin
 
 
 @lru_cache(maxsize=64)
-def insert_many(now: str, varying: tuple[str, ...], exact: bool, limited: bool) -> str:
+def insert_many(now: str, varying: tuple[str, ...], exact: bool, extras: bool) -> str:
     """Build a multi-row INSERT. Only the values that differ between rows are sent as arrays."""
     value = {name: f"r.{name}" if name in varying else f"CAST(:{name} AS {kind})" for name, kind in _ROW_TYPES.items()}
     arrays = ", ".join(f"CAST(CAST(:{name} AS text) AS {_ROW_TYPES.get(name, 'text')}[])" for name in varying)
-    columns, values = _limited(value) if limited else ("", "")
+    columns, values = _extras(value) if extras else ("", "")
     return f"""{_INSERT.format(more=columns)}
 SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["key"]}, {value["queue"]},
        {value["priority"]}, 'pending', {_due(value["run_at"], value["delay_ms"], now, exact)}, 0,
@@ -219,11 +220,11 @@ AND_NOTIFY = """,
 NOTIFY_QUEUE = "SELECT pg_notify(:channel, :queue)"
 
 
-def _limited(value: Mapping[str, str]) -> tuple[str, str]:
-    """Return the columns that only records with a lock or a limit have, and their values."""
+def _extras(value: Mapping[str, str]) -> tuple[str, str]:
+    """Return the columns that only records with a lock, a limit or a batch have, and their values."""
     names = f"{value['lock_name']}, {value['limit_name']}"
     wait_key = f"CASE WHEN coalesce({names}) IS NULL THEN '{READY}' ELSE '{LIMITED}' END"
-    return ", lock_name, limit_name, wait_key", f", {names}, {wait_key}"
+    return ", lock_name, limit_name, wait_key, batch_id", f", {names}, {wait_key}, {value['batch_id']}"
 
 
 def arrays_of(rows: Sequence[NewJob]) -> dict[str, str]:

@@ -35,7 +35,7 @@ class SQLiteEnqueue(EnqueueHooks):
     def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
         now = db.clock.host_now()
         at = to_text(now)
-        limited = any(row.is_limited for row in rows)
+        extras = any(row.has_extras for row in rows)
         params = [
             (
                 row.job,
@@ -51,11 +51,11 @@ class SQLiteEnqueue(EnqueueHooks):
                 row.nonce,
                 at,
                 row.expires_at and to_text(row.expires_at),
-                *((row.lock_name, row.limit_name, row.wait_key) if limited else ()),
+                *((row.lock_name, row.limit_name, row.wait_key, row.batch_id) if extras else ()),
             )
             for row in rows
         ]
-        statement = sql.insert(one=len(rows) == 1, limited=limited)
+        statement = sql.insert(one=len(rows) == 1, extras=extras)
         if len(rows) == 1:
             return [Inserted(made.nonce, made.id) for made in direct.execute(conn, statement, params[0]).rows]
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()

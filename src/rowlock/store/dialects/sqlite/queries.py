@@ -47,8 +47,8 @@ UPDATE rowlock_job AS t NOT INDEXED
    AND {runnable(":rl_now")}
 RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
           max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token, suspicion,
-          CAST(checkpoint_at AS BLOB) AS checkpoint_at,
-          {covering_ms} AS covering_ms, id IN (SELECT k.id FROM rowlock_cancel k) AS cancelled"""
+          CAST(checkpoint_at AS BLOB) AS checkpoint_at, batch_id, run_number,
+          {covering_ms} AS covering_ms, id IN (SELECT k.job_id FROM rowlock_cancel k) AS cancelled"""
 
 
 @lru_cache(maxsize=64)
@@ -96,13 +96,13 @@ def _changes(assignments: str) -> str:
 
 
 @lru_cache(maxsize=4)
-def insert(*, one: bool, limited: bool) -> str:
-    """Build the job INSERT. `one` adds RETURNING, and `limited` adds the lock and limit columns."""
+def insert(*, one: bool, extras: bool) -> str:
+    """Build the job INSERT. `one` adds RETURNING, and `extras` the columns of locks, limits and batches."""
     return f"""
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, nonce, created_at,
-                         expires_at{", lock_name, limit_name, wait_key" if limited else ""})
-VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?, ?{", ?, ?, ?" if limited else ""})
+                         expires_at{", lock_name, limit_name, wait_key, batch_id" if extras else ""})
+VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?, ?{", ?, ?, ?, ?" if extras else ""})
     ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING
 {"RETURNING nonce, id" if one else ""}"""
 
