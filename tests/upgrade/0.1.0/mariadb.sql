@@ -31,6 +31,9 @@ CREATE TABLE rowlock_job (
   `checkpoint_at` datetime(6),
   `compensation` varchar(16),
   `nonce` varchar(32),
+  `batch_id` bigint,
+  `run_number` integer,
+  `continued_at` datetime(6),
   pending_version varbinary(2049) GENERATED ALWAYS AS (if(state = 'pending', concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), NULL)) /*M! STORED */,
   active_key varbinary(2049) GENERATED ALWAYS AS (if((state IN ('pending', 'running') OR compensation IN ('outstanding', 'past_point', 'running')) AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
   done_key varbinary(2049) GENERATED ALWAYS AS (if(state = 'succeeded' AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
@@ -42,7 +45,8 @@ CREATE TABLE rowlock_job (
   CONSTRAINT rowlock_job_claimed_at_is_time CHECK (claimed_at > '1000-01-01' AND DAYOFMONTH(claimed_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(claimed_at)), 0)),
   CONSTRAINT rowlock_job_finished_at_is_time CHECK (finished_at > '1000-01-01' AND DAYOFMONTH(finished_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(finished_at)), 0)),
   CONSTRAINT rowlock_job_expires_at_is_time CHECK (expires_at > '1000-01-01' AND DAYOFMONTH(expires_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(expires_at)), 0)),
-  CONSTRAINT rowlock_job_checkpoint_at_is_time CHECK (checkpoint_at > '1000-01-01' AND DAYOFMONTH(checkpoint_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(checkpoint_at)), 0))
+  CONSTRAINT rowlock_job_checkpoint_at_is_time CHECK (checkpoint_at > '1000-01-01' AND DAYOFMONTH(checkpoint_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(checkpoint_at)), 0)),
+  CONSTRAINT rowlock_job_continued_at_is_time CHECK (continued_at > '1000-01-01' AND DAYOFMONTH(continued_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(continued_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_state CHECK (state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled'));
@@ -101,7 +105,7 @@ CREATE TABLE rowlock_batch (
   id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY,
   `job` varchar(1024) NOT NULL,
   `request` longtext NOT NULL,
-  `waits_for` bigint,
+  `waits_for_id` bigint,
   `created_at` datetime(6) NOT NULL,
   `ended_at` datetime(6),
   `succeeded` bigint,
@@ -109,17 +113,17 @@ CREATE TABLE rowlock_batch (
   `cancelled` bigint,
   `purged` bigint,
   `job_id` bigint,
-  `parent` bigint,
+  `parent_id` bigint,
   CONSTRAINT rowlock_batch_created_at_is_time CHECK (created_at > '1000-01-01' AND DAYOFMONTH(created_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(created_at)), 0)),
   CONSTRAINT rowlock_batch_ended_at_is_time CHECK (ended_at > '1000-01-01' AND DAYOFMONTH(ended_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(ended_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE rowlock_batch_job (
-  `batch` bigint NOT NULL,
+  `batch_id` bigint NOT NULL,
   `job_id` bigint NOT NULL,
   `outcome` varchar(16),
-  `added_by` bigint,
-  PRIMARY KEY (batch, job_id)
+  `added_by_id` bigint,
+  PRIMARY KEY (batch_id, job_id)
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE rowlock_step (
@@ -131,12 +135,14 @@ CREATE TABLE rowlock_step (
   `status` varchar(16) NOT NULL,
   `value` longtext NOT NULL,
   `signal_name` varchar(255),
-  `batch` bigint,
+  `batch_id` bigint,
   `until` datetime(6),
+  `replayed_at` datetime(6),
   `started_at` datetime(6) NOT NULL,
   `saved_at` datetime(6) NOT NULL,
   PRIMARY KEY (job_id, name, kind),
   CONSTRAINT rowlock_step_until_is_time CHECK (until > '1000-01-01' AND DAYOFMONTH(until) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(until)), 0)),
+  CONSTRAINT rowlock_step_replayed_at_is_time CHECK (replayed_at > '1000-01-01' AND DAYOFMONTH(replayed_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(replayed_at)), 0)),
   CONSTRAINT rowlock_step_started_at_is_time CHECK (started_at > '1000-01-01' AND DAYOFMONTH(started_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(started_at)), 0)),
   CONSTRAINT rowlock_step_saved_at_is_time CHECK (saved_at > '1000-01-01' AND DAYOFMONTH(saved_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(saved_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
@@ -161,7 +167,7 @@ CREATE TABLE rowlock_debounce (
   `nonce` varchar(32) NOT NULL,
   `request` longtext,
   `job_id` bigint,
-  `waits_for` bigint,
+  `waits_for_id` bigint,
   `created_at` datetime(6) NOT NULL,
   `check_at` datetime(6),
   CONSTRAINT rowlock_debounce_created_at_is_time CHECK (created_at > '1000-01-01' AND DAYOFMONTH(created_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(created_at)), 0)),
@@ -291,11 +297,11 @@ CREATE TABLE rowlock_version_set (
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE rowlock_cancel (
-  `id` bigint NOT NULL,
+  `job_id` bigint NOT NULL,
   `asked_at` datetime(6) NOT NULL,
   `asked_by` varchar(255),
   `forced` integer NOT NULL DEFAULT 0,
-  PRIMARY KEY (id),
+  PRIMARY KEY (job_id),
   CONSTRAINT rowlock_cancel_asked_at_is_time CHECK (asked_at > '1000-01-01' AND DAYOFMONTH(asked_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(asked_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
@@ -451,7 +457,7 @@ CREATE INDEX rowlock_batch_job_job_id ON rowlock_batch_job (job_id);
 
 CREATE INDEX rowlock_step_waiting ON rowlock_step (status, kind, job_id);
 
-CREATE INDEX rowlock_step_batch ON rowlock_step (batch);
+CREATE INDEX rowlock_step_batch_id ON rowlock_step (batch_id);
 
 CREATE INDEX rowlock_signal_job_id ON rowlock_signal (job_id, name, id);
 
@@ -461,7 +467,7 @@ CREATE INDEX rowlock_debounce_key_hash ON rowlock_debounce (key_hash);
 
 CREATE INDEX rowlock_debounce_check_at ON rowlock_debounce (check_at);
 
-CREATE INDEX rowlock_debounce_status ON rowlock_debounce (status, waits_for);
+CREATE INDEX rowlock_debounce_status ON rowlock_debounce (status, waits_for_id);
 
 CREATE INDEX rowlock_history_expires_at ON rowlock_history (expires_at);
 
@@ -490,41 +496,41 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at);
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
-(1, 2, 1, '3c01e0d920cdb97851c9452e2', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
-(2, 3, 1, 'bc062fbb8ca9f283d0495cd13', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+(1, 2, 1, '2f6861fedeeb09b4f54e37702', 'host:2087-e5ff4c0f', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, '8ea3c36cfa7f7fa9f2529a5d3', 'host:2087-e5ff4c0f', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
 
 INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
 (1, '2026-01-01 12:00:00', 'cancel', '{"id":10}', 1, NULL);
 
-INSERT INTO rowlock_batch (id, job, request, waits_for, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent) VALUES
+INSERT INTO rowlock_batch (id, job, request, waits_for_id, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent_id) VALUES
 (1, 'summary', '{"name": "summary", "names": ["summary"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "request": {"payload": "{\\"batch\\":{\\"id\\":0,\\"succeeded\\":0,\\"dead\\":0,\\"cancelled\\":0,\\"purged\\":0}}", "fingerprint": "c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417", "key": null, "run_at": null, "delay_ms": null, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": null, "debounce_max_ms": null, "has_new_key": false}, "ended_parameter": "batch", "templates": {}, "values": {}}', 9, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, NULL),
 (2, 'fulfil', '', 11, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, 5);
 
-INSERT INTO rowlock_batch_job (batch, job_id, outcome, added_by) VALUES
+INSERT INTO rowlock_batch_job (batch_id, job_id, outcome, added_by_id) VALUES
 (1, 8, NULL, NULL),
 (1, 9, NULL, NULL),
 (2, 11, NULL, NULL);
 
-INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
-(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '9502ad280c9cdbdc5855e6d6f5d11445', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
+INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for_id, created_at, check_at) VALUES
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '160e198d12fe76117328c4473b09bfee', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
 
-INSERT INTO rowlock_job (id, job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
-(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '22eecdcffa76618cb13f43d31', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '163f3ef188451779b5c29ca400000000'),
-(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, '3c01e0d920cdb97851c9452e2', NULL, 'host:11248-4d800c79', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8759f65276f03a947ca005c300000000'),
-(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, 'bc062fbb8ca9f283d0495cd13', NULL, 'host:11248-4d800c79', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '69a6c7a813a471b5db01bf2a00000000'),
-(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, 'f7beb6deec51dd06d67bd9554', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '851d8954a50ed5b0ef6445ab00000000'),
-(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'c66a345a84e6e2bedb8358415', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00', NULL, 'b287fab96ba022f7b721574c00000000'),
-(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'b8788b365f443144df0d4a366', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'e986f37d69d1c56ceadc6bd500000000'),
-(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '79cab91ac5017a2488a2ab727', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'def38bafa0be32891f4767c700000000'),
-(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', 'd18be9a3c9604a9d1f2a3e718', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'eee5ddc722a7757d6c3b11f700000000'),
-(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '0df9ccddd72c4dd2810433c400000000'),
-(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '142e8d47a8ea678bd0d94e1ba', NULL, 'host:11248-4d800c79', 'cancelled', NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00', 'running', 'f1e1503b8191fc7fd0ba0ecf00000000'),
-(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '7dd840a062142e9e1142de6200000000'),
-(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'afc4c08172c277d209052d5b00000000'),
-(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8b939aad70f48cf799bb787a00000000'),
-(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, '2e36509bf33c271d51f3110300000000'),
-(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, 'e8dc915110817f2f8d3d053e00000000'),
-(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, 'e4bd6fa418159745dadf4dbe00000000');
+INSERT INTO rowlock_job (id, job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce, batch_id, run_number, continued_at) VALUES
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '75ecac783ee97acdcaea65cf1', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '41e41f834d85daccbe76678200000000', NULL, NULL, NULL),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, '2f6861fedeeb09b4f54e37702', NULL, 'host:2087-e5ff4c0f', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '98a27c794700be5b46840bac00000000', NULL, NULL, NULL),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, '8ea3c36cfa7f7fa9f2529a5d3', NULL, 'host:2087-e5ff4c0f', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '5dcd77fabeee6354f1c8715300000000', NULL, NULL, NULL),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, 'be532ee024b361b92a06fd5b4', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '04c0ed498f4b55b71b4de70b00000000', NULL, NULL, NULL),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'bc0a325b4cf224b3c172eef85', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00', NULL, 'b0855ae7524f5bfe09515ff100000000', NULL, NULL, NULL),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'e22c98fea158c93d7c6e4eae6', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'e74a31f129af3c0f42b5662900000000', NULL, NULL, NULL),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '575766c7f361ce09a22d9fd67', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '08f2f3f3e61a01d6519791bf00000000', NULL, NULL, NULL),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '31525dcc515314b3c22ebfc98', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'afb4226d73bc4648f8c944ca00000000', 1, NULL, NULL),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '99a60274c87526c641ff6df200000000', 1, NULL, NULL),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'a4d87079106c5d445ca440f9a', NULL, 'host:2087-e5ff4c0f', 'cancelled', NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00', 'running', '2156194e3d73744304d95b8600000000', NULL, NULL, NULL),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'c044e32a3b04bbd2a46dbd2f00000000', 2, NULL, NULL),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '1b85cfebd592902c9392058a00000000', NULL, NULL, NULL),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'e5c0117a18ef117e5a61a26500000000', NULL, NULL, NULL),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, 'd4de8969b1343db087e7f0cf00000000', NULL, NULL, NULL),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, 'a086d342d09e6047311d485800000000', NULL, NULL, NULL),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, 'b05167773a2f9848dd56e15800000000', NULL, NULL, NULL);
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
 ('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00'),
@@ -540,7 +546,7 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
-('installation', 'ee0409fcdbea614f66b3f0a30a9c2a28'),
+('installation', '7306f70fa6350841fc8a7e105893cbb2'),
 ('migration:initial', 'done'),
 ('turn', '1');
 
@@ -563,17 +569,17 @@ INSERT INTO rowlock_schedule (id, name, job, fingerprint, request, timing, timin
 INSERT INTO rowlock_signal (id, job_id, name, status, dedupe, value, sent_at, run_number) VALUES
 (1, 7, 'approval', 'new', NULL, 'true', '2026-01-01 12:00:00', NULL);
 
-INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch, until, started_at, saved_at) VALUES
-(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\\"text\\":\\"refund\\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00');
+INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch_id, until, replayed_at, started_at, saved_at) VALUES
+(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\\"text\\":\\"refund\\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00');
 
 INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at) VALUES
 ('78b315e134a188028bfa3cad67b8d23b', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),

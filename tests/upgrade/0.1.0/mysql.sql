@@ -31,6 +31,9 @@ CREATE TABLE rowlock_job (
   `checkpoint_at` datetime(6),
   `compensation` varchar(16),
   `nonce` varchar(32),
+  `batch_id` bigint,
+  `run_number` integer,
+  `continued_at` datetime(6),
   pending_version varbinary(2049) GENERATED ALWAYS AS (if(state = 'pending', concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), NULL)) /*M! STORED */,
   active_key varbinary(2049) GENERATED ALWAYS AS (if((state IN ('pending', 'running') OR compensation IN ('outstanding', 'past_point', 'running')) AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
   done_key varbinary(2049) GENERATED ALWAYS AS (if(state = 'succeeded' AND `key` IS NOT NULL, concat(cast(`key` AS binary), x'00', cast(job AS binary)), NULL)) /*M! STORED */,
@@ -42,7 +45,8 @@ CREATE TABLE rowlock_job (
   CONSTRAINT rowlock_job_claimed_at_is_time CHECK (claimed_at > '1000-01-01' AND DAYOFMONTH(claimed_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(claimed_at)), 0)),
   CONSTRAINT rowlock_job_finished_at_is_time CHECK (finished_at > '1000-01-01' AND DAYOFMONTH(finished_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(finished_at)), 0)),
   CONSTRAINT rowlock_job_expires_at_is_time CHECK (expires_at > '1000-01-01' AND DAYOFMONTH(expires_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(expires_at)), 0)),
-  CONSTRAINT rowlock_job_checkpoint_at_is_time CHECK (checkpoint_at > '1000-01-01' AND DAYOFMONTH(checkpoint_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(checkpoint_at)), 0))
+  CONSTRAINT rowlock_job_checkpoint_at_is_time CHECK (checkpoint_at > '1000-01-01' AND DAYOFMONTH(checkpoint_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(checkpoint_at)), 0)),
+  CONSTRAINT rowlock_job_continued_at_is_time CHECK (continued_at > '1000-01-01' AND DAYOFMONTH(continued_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(continued_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 ALTER TABLE rowlock_job ADD CONSTRAINT rowlock_job_state CHECK (state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled'));
@@ -101,7 +105,7 @@ CREATE TABLE rowlock_batch (
   id bigint NOT NULL AUTO_INCREMENT PRIMARY KEY,
   `job` varchar(1024) NOT NULL,
   `request` longtext NOT NULL,
-  `waits_for` bigint,
+  `waits_for_id` bigint,
   `created_at` datetime(6) NOT NULL,
   `ended_at` datetime(6),
   `succeeded` bigint,
@@ -109,17 +113,17 @@ CREATE TABLE rowlock_batch (
   `cancelled` bigint,
   `purged` bigint,
   `job_id` bigint,
-  `parent` bigint,
+  `parent_id` bigint,
   CONSTRAINT rowlock_batch_created_at_is_time CHECK (created_at > '1000-01-01' AND DAYOFMONTH(created_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(created_at)), 0)),
   CONSTRAINT rowlock_batch_ended_at_is_time CHECK (ended_at > '1000-01-01' AND DAYOFMONTH(ended_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(ended_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE rowlock_batch_job (
-  `batch` bigint NOT NULL,
+  `batch_id` bigint NOT NULL,
   `job_id` bigint NOT NULL,
   `outcome` varchar(16),
-  `added_by` bigint,
-  PRIMARY KEY (batch, job_id)
+  `added_by_id` bigint,
+  PRIMARY KEY (batch_id, job_id)
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE rowlock_step (
@@ -131,12 +135,14 @@ CREATE TABLE rowlock_step (
   `status` varchar(16) NOT NULL,
   `value` longtext NOT NULL,
   `signal_name` varchar(255),
-  `batch` bigint,
+  `batch_id` bigint,
   `until` datetime(6),
+  `replayed_at` datetime(6),
   `started_at` datetime(6) NOT NULL,
   `saved_at` datetime(6) NOT NULL,
   PRIMARY KEY (job_id, name, kind),
   CONSTRAINT rowlock_step_until_is_time CHECK (until > '1000-01-01' AND DAYOFMONTH(until) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(until)), 0)),
+  CONSTRAINT rowlock_step_replayed_at_is_time CHECK (replayed_at > '1000-01-01' AND DAYOFMONTH(replayed_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(replayed_at)), 0)),
   CONSTRAINT rowlock_step_started_at_is_time CHECK (started_at > '1000-01-01' AND DAYOFMONTH(started_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(started_at)), 0)),
   CONSTRAINT rowlock_step_saved_at_is_time CHECK (saved_at > '1000-01-01' AND DAYOFMONTH(saved_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(saved_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
@@ -161,7 +167,7 @@ CREATE TABLE rowlock_debounce (
   `nonce` varchar(32) NOT NULL,
   `request` longtext,
   `job_id` bigint,
-  `waits_for` bigint,
+  `waits_for_id` bigint,
   `created_at` datetime(6) NOT NULL,
   `check_at` datetime(6),
   CONSTRAINT rowlock_debounce_created_at_is_time CHECK (created_at > '1000-01-01' AND DAYOFMONTH(created_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(created_at)), 0)),
@@ -291,11 +297,11 @@ CREATE TABLE rowlock_version_set (
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
 CREATE TABLE rowlock_cancel (
-  `id` bigint NOT NULL,
+  `job_id` bigint NOT NULL,
   `asked_at` datetime(6) NOT NULL,
   `asked_by` varchar(255),
   `forced` integer NOT NULL DEFAULT 0,
-  PRIMARY KEY (id),
+  PRIMARY KEY (job_id),
   CONSTRAINT rowlock_cancel_asked_at_is_time CHECK (asked_at > '1000-01-01' AND DAYOFMONTH(asked_at) BETWEEN 1 AND COALESCE(DAYOFMONTH(LAST_DAY(asked_at)), 0))
 ) ENGINE=InnoDB CHARACTER SET=utf8mb4 /*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */ ROW_FORMAT=DYNAMIC;
 
@@ -451,7 +457,7 @@ CREATE INDEX rowlock_batch_job_job_id ON rowlock_batch_job (job_id);
 
 CREATE INDEX rowlock_step_waiting ON rowlock_step (status, kind, job_id);
 
-CREATE INDEX rowlock_step_batch ON rowlock_step (batch);
+CREATE INDEX rowlock_step_batch_id ON rowlock_step (batch_id);
 
 CREATE INDEX rowlock_signal_job_id ON rowlock_signal (job_id, name, id);
 
@@ -461,7 +467,7 @@ CREATE INDEX rowlock_debounce_key_hash ON rowlock_debounce (key_hash);
 
 CREATE INDEX rowlock_debounce_check_at ON rowlock_debounce (check_at);
 
-CREATE INDEX rowlock_debounce_status ON rowlock_debounce (status, waits_for);
+CREATE INDEX rowlock_debounce_status ON rowlock_debounce (status, waits_for_id);
 
 CREATE INDEX rowlock_history_expires_at ON rowlock_history (expires_at);
 
@@ -490,41 +496,41 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at);
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
-(1, 2, 1, '117795f00aaae142c199ebbe2', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
-(2, 3, 1, '4a9415c9b6e95dc1a21b2e783', 'host:11248-4d800c79', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+(1, 2, 1, 'f5a8c3ef5bb16c9bcd094ecb2', 'host:2087-e5ff4c0f', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, '1d27b261b0d8c55ca1cc602d3', 'host:2087-e5ff4c0f', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
 
 INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
 (1, '2026-01-01 12:00:00', 'cancel', '{"id":10}', 1, NULL);
 
-INSERT INTO rowlock_batch (id, job, request, waits_for, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent) VALUES
+INSERT INTO rowlock_batch (id, job, request, waits_for_id, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent_id) VALUES
 (1, 'summary', '{"name": "summary", "names": ["summary"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "request": {"payload": "{\\"batch\\":{\\"id\\":0,\\"succeeded\\":0,\\"dead\\":0,\\"cancelled\\":0,\\"purged\\":0}}", "fingerprint": "c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417", "key": null, "run_at": null, "delay_ms": null, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": null, "debounce_max_ms": null, "has_new_key": false}, "ended_parameter": "batch", "templates": {}, "values": {}}', 9, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, NULL),
 (2, 'fulfil', '', 11, '2026-01-01 12:00:00', NULL, NULL, NULL, NULL, NULL, NULL, 5);
 
-INSERT INTO rowlock_batch_job (batch, job_id, outcome, added_by) VALUES
+INSERT INTO rowlock_batch_job (batch_id, job_id, outcome, added_by_id) VALUES
 (1, 8, NULL, NULL),
 (1, 9, NULL, NULL),
 (2, 11, NULL, NULL);
 
-INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
-(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '3b566c7e3a320a9694a3603fd9ada227', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
+INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for_id, created_at, check_at) VALUES
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '6bb83b3b6fe6b73392f13b5131381185', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\\"text\\":\\"edit 2\\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00', '2026-01-01 12:05:00');
 
-INSERT INTO rowlock_job (id, job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
-(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '7a5e599a3ae7ada4abd063a41', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '1ec4a473eca0b96a4b6a6b4800000000'),
-(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, '117795f00aaae142c199ebbe2', NULL, 'host:11248-4d800c79', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '3769ab4570d03869457eb37f00000000'),
-(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, '4a9415c9b6e95dc1a21b2e783', NULL, 'host:11248-4d800c79', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '684b53ad5c5cdb4ea9854ee600000000'),
-(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, '433da985fc654b02c72e3aed4', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '14405751a681ddac15df5f5600000000'),
-(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '3d54a439cf500bcd20251f995', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00', NULL, 'ab9978b2d49e122c39a0a40400000000'),
-(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'da782e284319eecb8d8b35026', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '17dbd76bac1771f0546aeca800000000'),
-(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, '205a37e112640a982b6368a57', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '353d29b0155811c3b0dbf38700000000'),
-(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', 'f7ea4e38cca89eb998b311bd8', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '084284dd05d5c7efea105aad00000000'),
-(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '223a3f28fde71ce7980b02a900000000'),
-(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'f95a677c4888f8194f824f32a', NULL, 'host:11248-4d800c79', 'cancelled', NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00', 'running', 'd7f99d697db9b7e3116b994900000000'),
-(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'b1b5f2fe765cbab342dbe91200000000'),
-(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '2b9f3128297859beb51d487b00000000'),
-(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'f02ac745134962eda330f07a00000000'),
-(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, 'a2bba5053b5a2cdccdf66e3900000000'),
-(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '281552d9f4918121e452141100000000'),
-(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '0d251f2a98a07a38feec979500000000');
+INSERT INTO rowlock_job (id, job, fingerprint, payload, `key`, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce, batch_id, run_number, continued_at) VALUES
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, '3e78eff49245dc575f876b2f1', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'f9ab55ce25db7ef91c4cd23600000000', NULL, NULL, NULL),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00', 1, 1, 30000, NULL, 'f5a8c3ef5bb16c9bcd094ecb2', NULL, 'host:2087-e5ff4c0f', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '45dc5825324eda6630a29f5200000000', NULL, NULL, NULL),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00', 1, 3, 30000, NULL, '1d27b261b0d8c55ca1cc602d3', NULL, 'host:2087-e5ff4c0f', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '11e8e7348d872a19ca98745d00000000', NULL, NULL, NULL),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, '22ec61ca09434f42711f92bd4', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, 'e7a7866c84cedbdfdd51a7d900000000', NULL, NULL, NULL),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '1af13cc91f3e9f9d3e1e51f35', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00', NULL, 'ebddc799c160f27db299ce4400000000', NULL, NULL, NULL),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'bffd02c55598064149f9aa486', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '38a4b168499f514731055e3700000000', NULL, NULL, NULL),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00', 0, 3, 30000, NULL, 'ae4aed64fec1f3a929d762d67', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00', NULL, '16be61b7c2a3a3193738aad300000000', NULL, NULL, NULL),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00', 1, 3, 30000, NULL, 'c447baa8062452e1db79f0388', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '272f20b15772bff7d0873c8200000000', 1, NULL, NULL),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '587b434ca8b3e4e05a7b3db800000000', 1, NULL, NULL),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '9be753277272d0f80c3270bea', NULL, 'host:2087-e5ff4c0f', 'cancelled', NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00', 'running', '75f98303e718bec73c4ca1f100000000', NULL, NULL, NULL),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '574fd90732481ce47aa45c0700000000', 2, NULL, NULL),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'd919d6112a2575bea86ffaf300000000', NULL, NULL, NULL),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '7f5bb83df30d6cadcdb171f800000000', NULL, NULL, NULL),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00', NULL, 0, NULL, NULL, 'af8601237f7ae91c567359f600000000', NULL, NULL, NULL),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, 'cffe728c5d422e5612cda8b100000000', NULL, NULL, NULL),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\\\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, 'c78e5b7e4216499bd3102c5200000000', NULL, NULL, NULL);
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
 ('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00'),
@@ -540,7 +546,7 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
-('installation', 'bce9742866da908e0a351aa3a93dfe61'),
+('installation', 'e1d6525a5b497922ee880a87101d1d42'),
 ('migration:initial', 'done'),
 ('turn', '1');
 
@@ -563,17 +569,17 @@ INSERT INTO rowlock_schedule (id, name, job, fingerprint, request, timing, timin
 INSERT INTO rowlock_signal (id, job_id, name, status, dedupe, value, sent_at, run_number) VALUES
 (1, 7, 'approval', 'new', NULL, 'true', '2026-01-01 12:00:00', NULL);
 
-INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch, until, started_at, saved_at) VALUES
-(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\\"text\\":\\"refund\\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
-(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00', '2026-01-01 12:00:00', '2026-01-01 12:00:00');
+INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch_id, until, replayed_at, started_at, saved_at) VALUES
+(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\\"text\\":\\"refund\\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00'),
+(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00', NULL, '2026-01-01 12:00:00', '2026-01-01 12:00:00');
 
 INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at) VALUES
 ('78b315e134a188028bfa3cad67b8d23b', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00'),

@@ -31,6 +31,9 @@ CREATE TABLE rowlock_job (
   "checkpoint_at" text CONSTRAINT checkpoint_at_is_time CHECK (checkpoint_at IS NULL OR checkpoint_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND checkpoint_at >= '0001' AND substr(checkpoint_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(checkpoint_at, 1, 19), '+0 days')),
   "compensation" text CHECK (typeof("compensation") IN ('text', 'null')),
   "nonce" text CHECK (typeof("nonce") IN ('text', 'null')),
+  "batch_id" integer CHECK (typeof("batch_id") IN ('integer', 'null')),
+  "run_number" integer CHECK (typeof("run_number") IN ('integer', 'null')),
+  "continued_at" text CONSTRAINT continued_at_is_time CHECK (continued_at IS NULL OR continued_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND continued_at >= '0001' AND substr(continued_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(continued_at, 1, 19), '+0 days')),
   CONSTRAINT rowlock_job_state CHECK (state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')),
   CONSTRAINT rowlock_job_lease CHECK (state <> 'running' OR lease_expires_at IS NOT NULL),
   CONSTRAINT rowlock_job_finished CHECK ((finished_at IS NULL) = (state IN ('pending', 'running'))),
@@ -77,7 +80,7 @@ CREATE TABLE rowlock_batch (
   id integer PRIMARY KEY AUTOINCREMENT,
   "job" text NOT NULL CHECK (typeof("job") IN ('text', 'null')),
   "request" text NOT NULL CHECK (typeof("request") IN ('text', 'null')),
-  "waits_for" integer CHECK (typeof("waits_for") IN ('integer', 'null')),
+  "waits_for_id" integer CHECK (typeof("waits_for_id") IN ('integer', 'null')),
   "created_at" text NOT NULL CONSTRAINT created_at_is_time CHECK (created_at IS NULL OR created_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND created_at >= '0001' AND substr(created_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(created_at, 1, 19), '+0 days')),
   "ended_at" text CONSTRAINT ended_at_is_time CHECK (ended_at IS NULL OR ended_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND ended_at >= '0001' AND substr(ended_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(ended_at, 1, 19), '+0 days')),
   "succeeded" integer CHECK (typeof("succeeded") IN ('integer', 'null')),
@@ -85,15 +88,15 @@ CREATE TABLE rowlock_batch (
   "cancelled" integer CHECK (typeof("cancelled") IN ('integer', 'null')),
   "purged" integer CHECK (typeof("purged") IN ('integer', 'null')),
   "job_id" integer CHECK (typeof("job_id") IN ('integer', 'null')),
-  "parent" integer CHECK (typeof("parent") IN ('integer', 'null'))
+  "parent_id" integer CHECK (typeof("parent_id") IN ('integer', 'null'))
 );
 
 CREATE TABLE rowlock_batch_job (
-  "batch" integer NOT NULL CHECK (typeof("batch") IN ('integer', 'null')),
+  "batch_id" integer NOT NULL CHECK (typeof("batch_id") IN ('integer', 'null')),
   "job_id" integer NOT NULL CHECK (typeof("job_id") IN ('integer', 'null')),
   "outcome" text CHECK (typeof("outcome") IN ('text', 'null')),
-  "added_by" integer CHECK (typeof("added_by") IN ('integer', 'null')),
-  PRIMARY KEY (batch, job_id)
+  "added_by_id" integer CHECK (typeof("added_by_id") IN ('integer', 'null')),
+  PRIMARY KEY (batch_id, job_id)
 ) WITHOUT ROWID;
 
 CREATE TABLE rowlock_step (
@@ -105,8 +108,9 @@ CREATE TABLE rowlock_step (
   "status" text NOT NULL CHECK (typeof("status") IN ('text', 'null')),
   "value" text NOT NULL CHECK (typeof("value") IN ('text', 'null')),
   "signal_name" text CHECK (typeof("signal_name") IN ('text', 'null')),
-  "batch" integer CHECK (typeof("batch") IN ('integer', 'null')),
+  "batch_id" integer CHECK (typeof("batch_id") IN ('integer', 'null')),
   "until" text CONSTRAINT until_is_time CHECK (until IS NULL OR until GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND until >= '0001' AND substr(until, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(until, 1, 19), '+0 days')),
+  "replayed_at" text CONSTRAINT replayed_at_is_time CHECK (replayed_at IS NULL OR replayed_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND replayed_at >= '0001' AND substr(replayed_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(replayed_at, 1, 19), '+0 days')),
   "started_at" text NOT NULL CONSTRAINT started_at_is_time CHECK (started_at IS NULL OR started_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND started_at >= '0001' AND substr(started_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(started_at, 1, 19), '+0 days')),
   "saved_at" text NOT NULL CONSTRAINT saved_at_is_time CHECK (saved_at IS NULL OR saved_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND saved_at >= '0001' AND substr(saved_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(saved_at, 1, 19), '+0 days')),
   PRIMARY KEY (job_id, name, kind)
@@ -131,7 +135,7 @@ CREATE TABLE rowlock_debounce (
   "nonce" text NOT NULL CHECK (typeof("nonce") IN ('text', 'null')),
   "request" text CHECK (typeof("request") IN ('text', 'null')),
   "job_id" integer CHECK (typeof("job_id") IN ('integer', 'null')),
-  "waits_for" integer CHECK (typeof("waits_for") IN ('integer', 'null')),
+  "waits_for_id" integer CHECK (typeof("waits_for_id") IN ('integer', 'null')),
   "created_at" text NOT NULL CONSTRAINT created_at_is_time CHECK (created_at IS NULL OR created_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND created_at >= '0001' AND substr(created_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(created_at, 1, 19), '+0 days')),
   "check_at" text CONSTRAINT check_at_is_time CHECK (check_at IS NULL OR check_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND check_at >= '0001' AND substr(check_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(check_at, 1, 19), '+0 days'))
 );
@@ -252,11 +256,11 @@ CREATE TABLE rowlock_version_set (
 ) WITHOUT ROWID;
 
 CREATE TABLE rowlock_cancel (
-  "id" integer NOT NULL CHECK (typeof("id") IN ('integer', 'null')),
+  "job_id" integer NOT NULL CHECK (typeof("job_id") IN ('integer', 'null')),
   "asked_at" text NOT NULL CONSTRAINT asked_at_is_time CHECK (asked_at IS NULL OR asked_at GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9] [0-9][0-9]:[0-9][0-9]:[0-9][0-9].[0-9][0-9][0-9][0-9][0-9][0-9]' AND asked_at >= '0001' AND substr(asked_at, 1, 19) IS strftime('%Y-%m-%d %H:%M:%S', substr(asked_at, 1, 19), '+0 days')),
   "asked_by" text CHECK (typeof("asked_by") IN ('text', 'null')),
   "forced" integer NOT NULL DEFAULT 0 CHECK (typeof("forced") IN ('integer', 'null')),
-  PRIMARY KEY (id)
+  PRIMARY KEY (job_id)
 );
 
 CREATE TABLE rowlock_schedule (
@@ -399,7 +403,7 @@ CREATE INDEX rowlock_batch_job_job_id ON rowlock_batch_job (job_id);
 
 CREATE INDEX rowlock_step_waiting ON rowlock_step (kind, job_id) WHERE status = 'waiting';
 
-CREATE INDEX rowlock_step_batch ON rowlock_step (batch) WHERE batch IS NOT NULL;
+CREATE INDEX rowlock_step_batch_id ON rowlock_step (batch_id) WHERE batch_id IS NOT NULL;
 
 CREATE INDEX rowlock_signal_job_id ON rowlock_signal (job_id, name, id);
 
@@ -409,7 +413,7 @@ CREATE INDEX rowlock_debounce_key_hash ON rowlock_debounce (key_hash);
 
 CREATE INDEX rowlock_debounce_check_at ON rowlock_debounce (check_at);
 
-CREATE INDEX rowlock_debounce_status ON rowlock_debounce (status, waits_for);
+CREATE INDEX rowlock_debounce_status ON rowlock_debounce (status, waits_for_id);
 
 CREATE INDEX rowlock_history_expires_at ON rowlock_history (expires_at);
 
@@ -438,41 +442,41 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at) WHERE waiting_since IS NOT NULL;
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
-(1, 2, 1, '753cfea8543ccbe2d5448b4c2', 'host:11248-4d800c79', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
-(2, 3, 1, 'e9c2aed4061a4e2d9aa537843', 'host:11248-4d800c79', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+(1, 2, 1, '2dc4197167403b7ac27412b42', 'host:2087-e5ff4c0f', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, '8298612a61bfb4b3b44117373', 'host:2087-e5ff4c0f', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
 
 INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
 (1, '2026-01-01 12:00:00.000000', 'cancel', '{"id":10}', 1, NULL);
 
-INSERT INTO rowlock_batch (id, job, request, waits_for, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent) VALUES
+INSERT INTO rowlock_batch (id, job, request, waits_for_id, created_at, ended_at, succeeded, dead, cancelled, purged, job_id, parent_id) VALUES
 (1, 'summary', '{"name": "summary", "names": ["summary"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "request": {"payload": "{\"batch\":{\"id\":0,\"succeeded\":0,\"dead\":0,\"cancelled\":0,\"purged\":0}}", "fingerprint": "c50575a8a4c8eb264141650a2caca30083c40820c67aef369ac0bf1655b13417", "key": null, "run_at": null, "delay_ms": null, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": null, "debounce_max_ms": null, "has_new_key": false}, "ended_parameter": "batch", "templates": {}, "values": {}}', 9, '2026-01-01 12:00:00.000000', NULL, NULL, NULL, NULL, NULL, NULL, NULL),
 (2, 'fulfil', '', 11, '2026-01-01 12:00:00.000000', NULL, NULL, NULL, NULL, NULL, NULL, 5);
 
-INSERT INTO rowlock_batch_job (batch, job_id, outcome, added_by) VALUES
+INSERT INTO rowlock_batch_job (batch_id, job_id, outcome, added_by_id) VALUES
 (1, 8, NULL, NULL),
 (1, 9, NULL, NULL),
 (2, 11, NULL, NULL);
 
-INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
-(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', 'f635c2b2c212c5e31ed9e127b09efd5f', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:05:00.000000');
+INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for_id, created_at, check_at) VALUES
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', 'c05c8605953439372bb06508ae0ecf2b', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:05:00.000000');
 
-INSERT INTO rowlock_job (id, job, fingerprint, payload, "key", queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
-(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, NULL, '2f705b5c17e7a21c88047ebe1', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'e5533a7bada657cbc3eb99d300000000'),
-(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00.000000', 1, 1, 30000, NULL, '753cfea8543ccbe2d5448b4c2', NULL, 'host:11248-4d800c79', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'f24e330305c96078eaa2f65100000000'),
-(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00.000000', 1, 3, 30000, NULL, 'e9c2aed4061a4e2d9aa537843', NULL, 'host:11248-4d800c79', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '891ffe988a9e71cb786c88e700000000'),
-(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, 'bc77919a158ab40d54fc4e404', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'd7491c4cbce56488ad94a83100000000'),
-(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'ca809f1f10b72b5d2e7d1ff65', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00.000000', NULL, '4a06d237be511ccc5227123200000000'),
-(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, '27f9ab45fc3bb075b5c36ae06', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'ccb0b5c520e5a9f24537826800000000'),
-(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, 'bf7a88b8f2addf5eb22b41577', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'a694d2d4eb0f1eb4ebeb721300000000'),
-(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, '{"rowlock-batch":"1"}', 'a395950a6ee95163cfdbd2718', NULL, 'host:11248-4d800c79', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'bd79f7694335475eb5b5c15500000000'),
-(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '0e761215ed6bb36ab1956e9b00000000'),
-(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '6173d794dd7dae3369efaf4aa', NULL, 'host:11248-4d800c79', 'cancelled', NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00.000000', 'running', '24028c14db192b1ad69fade400000000'),
-(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8ac364a4c7c51b800768c7d500000000'),
-(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '00b3126b75d248a3393c0f7d00000000'),
-(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '989542c8d5cdf6b0b1e3f28e00000000'),
-(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00.000000', NULL, 0, NULL, NULL, '3c50e2447faeb1f3c923a74500000000'),
-(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '50f4591cd0e30f2ff6ab7ca900000000'),
-(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '7df3bde25fb1c690c7b056bd00000000');
+INSERT INTO rowlock_job (id, job, fingerprint, payload, "key", queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce, batch_id, run_number, continued_at) VALUES
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, NULL, '21dbc4c173826d4ee3a8ac371', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'd14a38657bf772ba03b3018700000000', NULL, NULL, NULL),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00.000000', 1, 1, 30000, NULL, '2dc4197167403b7ac27412b42', NULL, 'host:2087-e5ff4c0f', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'c1335ae5429317e4c326426a00000000', NULL, NULL, NULL),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00.000000', 1, 3, 30000, NULL, '8298612a61bfb4b3b44117373', NULL, 'host:2087-e5ff4c0f', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '74afbb4842c272033875558f00000000', NULL, NULL, NULL),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, '89bc84cfae75e679259d210d4', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'a1b7967b030da2720001542800000000', NULL, NULL, NULL),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'a20c17033d09273fc0d41f525', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00.000000', NULL, '37878d7ce52a3f00e9423e3c00000000', NULL, NULL, NULL),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, 'e087e32e931ccd8fb12f2ce56', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, '33420a4ec9917ae972a38ee500000000', NULL, NULL, NULL),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, '02a991584eb21608419d3e187', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'd704aa8b1bb82f662ce1bd4700000000', NULL, NULL, NULL),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, NULL, 'cc61f403026f45781e558e238', NULL, 'host:2087-e5ff4c0f', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '2e1f5ee2d49cc5707381645000000000', 1, NULL, NULL),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '9421e6e1768004b309f2a00200000000', 1, NULL, NULL),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '91c6e510ce8b4a59aa082ed7a', NULL, 'host:2087-e5ff4c0f', 'cancelled', NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00.000000', 'running', '307b7a9dbd3baf8863ed18f900000000', NULL, NULL, NULL),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '6a552efa30a086ba8f3d3cd300000000', 2, NULL, NULL),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '7f6d36110bde50b5baf913b600000000', NULL, NULL, NULL),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'b22458a207a89912a3b10c4b00000000', NULL, NULL, NULL),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00.000000', NULL, 0, NULL, NULL, '11ed845409ca9533369890eb00000000', NULL, NULL, NULL),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '67e18301e58123035003a19a00000000', NULL, NULL, NULL),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, 'ebbec4223669a496a1be523500000000', NULL, NULL, NULL);
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
 ('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00.000000'),
@@ -488,7 +492,7 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
-('installation', '5c43e553dd6a2b1eedc681972ffd7b96'),
+('installation', 'e1d6620c49995e418706f2590c335aaa'),
 ('migration:initial', 'done');
 
 INSERT INTO rowlock_payload_schema (fingerprint, definition) VALUES
@@ -510,17 +514,17 @@ INSERT INTO rowlock_schedule (id, name, job, fingerprint, request, timing, timin
 INSERT INTO rowlock_signal (id, job_id, name, status, dedupe, value, sent_at, run_number) VALUES
 (1, 7, 'approval', 'new', NULL, 'true', '2026-01-01 12:00:00.000000', NULL);
 
-INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch, until, started_at, saved_at) VALUES
-(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\"text\":\"refund\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
-(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000');
+INSERT INTO rowlock_step (job_id, name, kind, number, in_order, status, value, signal_name, batch_id, until, replayed_at, started_at, saved_at) VALUES
+(4, 'charge', 'step', 1, 1, 'done', '"receipt time"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(4, 'cool off', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-01 13:00:00.000000', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(5, 'charge', 'step', 1, 1, 'done', '"receipt child"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(5, 'label', 'children', 2, 1, 'waiting', '{"jobs":["note"],"children":[[11,0]],"failed":{}}', '', 2, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(6, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(6, 'charge', 'step', 1, 1, 'done', '"receipt signal"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(7, 'approval', 'signal', 2, 1, 'waiting', 'null', 'approval', NULL, '2026-01-04 12:00:00.000000', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(7, 'charge', 'step', 1, 1, 'done', '"receipt sent signal"', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(10, 'refund', 'compensation', 1, 1, 'outstanding', '{"name":"note","names":["note"],"max_attempts":3,"timeout_ms":30000,"dedupe_ms":0,"request":{"payload":"{\"text\":\"refund\"}","fingerprint":"1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba","key":null,"run_at":null,"delay_ms":null,"priority":100,"queue":"default","headers":null,"batch":null,"lock":null,"limit":null,"timeout_ms":null,"expires":null,"debounce_ms":null,"debounce_max_ms":null,"has_new_key":false}}', NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000'),
+(10, 'travel', 'sleep', 2, 1, 'waiting', 'null', NULL, NULL, '2026-01-02 12:00:00.000000', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000');
 
 INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at) VALUES
 ('78b315e134a188028bfa3cad67b8d23b', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', 7200000, '2026-01-01 12:00:00.000000'),
