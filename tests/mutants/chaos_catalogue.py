@@ -61,7 +61,7 @@ BUGS: list[Mutant] = [
     bug(
         "enqueue: every key has a window of an hour",
         Change(f"{STORE}/jobs/insert.py", "bool(job.dedupe_ms and self._keyed)", "bool(self._keyed)"),
-        Change(f"{STORE}/jobs/insert.py", "self._job.dedupe_ms)", "self._job.dedupe_ms or 3_600_000)"),
+        Change(f"{STORE}/jobs/insert.py", "self.job.dedupe_ms)", "self.job.dedupe_ms or 3_600_000)"),
     ),
     bug(
         "batch: the callback doesn't wait for running members",

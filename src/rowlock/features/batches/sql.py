@@ -438,5 +438,5 @@ def job_set(id: int) -> JobSet:
     member = schema.batch_job.c
     return JobSet(
         ids=select(member.job_id).where(member.batch_id == id),
-        source=f"rowlock_batch_job JOIN rowlock_job ON id = job_id WHERE batch_id = {id:d}",
+        source=f"rowlock_batch_job m JOIN rowlock_job ON id = job_id WHERE m.batch_id = {id:d}",
     )
