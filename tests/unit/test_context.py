@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from rowlock.errors import LeaseLost, RowlockError, TransactionMisuse
+from rowlock.model.batches import Batch
 from rowlock.model.context import Context
 from rowlock.model.stop import Stop, StopLevel, StopReason
+from rowlock.worker.handler_processes.messages import fields_of
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -165,3 +167,8 @@ def test_repr_never_shows_headers_or_key() -> None:
 def test_the_context_refuses_new_attributes() -> None:
     with pytest.raises(AttributeError):
         context().other = 1  # type: ignore[attr-defined]
+
+
+def test_a_copy_for_another_process_has_the_batch_and_the_run_number() -> None:
+    copy = Context(**fields_of(context(batch_id=7, run_number=3)))
+    assert (copy.batch, copy.run_number, copy.headers) == (Batch(7), 3, {})
