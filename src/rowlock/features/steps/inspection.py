@@ -58,7 +58,7 @@ class StepInfo:
     """When a sleep ends, or a wait for a signal times out."""
     signal: str | None
     """The name of the signal that the step waits for."""
-    batch: int | None
+    batch_id: int | None
     """The batch of the step's children, for `app.jobs.list(batch=…)`."""
     children: Mapping[str, int]
     """The number of children in each state."""
@@ -97,17 +97,18 @@ _s, _member = schema.step.c, schema.batch_job.c
 _signal = schema.signal.alias("s").c
 
 _CHILDREN = text("""
-SELECT s.batch, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
-  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch LEFT JOIN rowlock_job j ON j.id = m.job_id
- WHERE s.job_id = :id AND s.batch >= :batch GROUP BY s.batch, coalesce(j.state, 'purged')""")
+SELECT s.batch_id, coalesce(j.state, 'purged') AS job_state, count(*) AS jobs, min(j.id) AS job_id
+  FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id LEFT JOIN rowlock_job j ON j.id = m.job_id
+ WHERE s.job_id = :id AND s.batch_id >= :batch GROUP BY s.batch_id, coalesce(j.state, 'purged')""")
 _DEAD_CHILDREN = text(f"""
-SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch = s.batch JOIN rowlock_job c ON c.id = m.job_id
+SELECT c.id FROM rowlock_step s JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
+  JOIN rowlock_job c ON c.id = m.job_id
  WHERE s.job_id = :id AND s.kind = 'children' AND (s.status = 'again' OR s.name IN :failed) AND c.state = 'dead'
    AND EXISTS (SELECT 1 FROM rowlock_step f WHERE f.job_id = c.id AND (f.status = 'failed' OR f.kind = 'children'))
  ORDER BY c.id LIMIT {MAX_NAMES}""").bindparams(bindparam("failed", expanding=True, type_=_s.name.type))
 _HALTED = text(f"""
 SELECT count(*) FROM rowlock_batch_job m JOIN rowlock_job c ON c.id = m.job_id
- WHERE m.batch = :batch AND {holds_up_parent("c")}""")
+ WHERE m.batch_id = :batch AND {holds_up_parent("c")}""")
 _IF_RAISED = "A plain replay ends the same way. If the work has been undone, purge the job, or cancel it if it's a saga"
 _IF_CAUGHT = "The handler has gone on, and may have replaced the work, so try a plain replay first"
 
@@ -125,14 +126,16 @@ def of_job(conn: Connection, db: SqlContext, id: int, *, values: bool, limit: in
         for kind in (_s.kind.not_in([START, FATAL, PUBLISHED]), _s.kind == PUBLISHED)
     )
     children: dict[int, list[Any]] = {}
-    if batches := [row.batch for row in rows if row.batch is not None]:
+    if batches := [row.batch_id for row in rows if row.batch_id is not None]:
         for row in fetch(conn, _CHILDREN, {"id": id, "batch": min(batches)}):
-            children.setdefault(row.batch, []).append(row)
+            children.setdefault(row.batch_id, []).append(row)
     sent = select(_signal.id, _signal.name, _signal.sent_at, *([_signal.value] if values else []))
     unread = fetch(conn, sent.where(_signal.job_id == id, text(UNREAD)).order_by(_signal.id).limit(MAX_SIGNALS))
-    parents = select(_s.job_id).distinct().join(schema.batch_job, _member.batch == _s.batch).where(_member.job_id == id)
+    parents = (
+        select(_s.job_id).distinct().join(schema.batch_job, _member.batch_id == _s.batch_id).where(_member.job_id == id)
+    )
     return JobSteps(
-        tuple(_info(row, own, children.get(row.batch, []), values=values) for row in rows),
+        tuple(_info(row, own, children.get(row.batch_id, []), values=values) for row in rows),
         tuple(SignalInfo(row.id, row.name, row.sent_at, row.value if values else None) for row in unread),
         tuple(conn.execute(parents.order_by(_s.job_id).limit(limit)).scalars()),
         _unfinished(conn, id, State(own.state)),
@@ -165,9 +168,9 @@ def _info(row: Any, job: Any, children: list[Any], *, values: bool) -> StepInfo:
         status=status,
         started_at=row.started_at,
         saved_at=row.saved_at,
-        until=row.until if row.kind in {StepKind.SLEEP, StepKind.SIGNAL} else None,
+        until=row.until,
         signal=row.signal_name or None,
-        batch=row.batch,
+        batch_id=row.batch_id,
         children={each.job_state: each.jobs for each in children},
         value=row.value if has_value else None,
         job_id=children[0].job_id if children and row.kind == StepKind.COMPENSATION else None,
@@ -222,27 +225,28 @@ def _steps(names: list[str]) -> str:
 
 def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping[str, object]] | None:
     """Return what a pending job waits for, or None if it has no waiting step."""
-    waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch).where(
+    waiting = select(_s.name, _s.kind, _s.until, _s.signal_name, _s.batch_id).where(
         _s.job_id == id, _s.status == StepStatus.WAITING.value, _s.until.is_(None) | (_s.until > now)
     )
+    waiting = waiting.where(_s.replayed_at.is_(None))
     if conn.scalar(select(schema.job.c.hold).where(schema.job.c.id == id)) == Hold.COMPENSATION:
         found = fetch(conn, waiting.where(_s.kind == StepKind.COMPENSATION.value))
         if not found:
             return "it waits until its children have stopped, and a worker starts its next compensation", {}
-        return f"it waits for compensation {found[0].name!r} in batch {found[0].batch}", {"batch": found[0].batch}
+        return f"it waits for compensation {found[0].name!r} in batch {found[0].batch_id}", {"batch": found[0].batch_id}
     if not (rows := fetch(conn, waiting.order_by(_s.number.desc()).limit(1))):
         return None
     [step] = rows
     facts: dict[str, object] = {"step": step.name, "until": step.until}
     if step.kind == StepKind.CHILDREN:
-        children = fetch(conn, _CHILDREN, {"id": id, "batch": step.batch})
-        states = Counter({row.job_state: row.jobs for row in children if row.batch == step.batch})
-        halted = states[State.DEAD] and conn.execute(_HALTED, {"batch": step.batch}).scalar_one()
+        children = fetch(conn, _CHILDREN, {"id": id, "batch": step.batch_id})
+        states = Counter({row.job_state: row.jobs for row in children if row.batch_id == step.batch_id})
+        halted = states[State.DEAD] and conn.execute(_HALTED, {"batch": step.batch_id}).scalar_one()
         left = halted + sum(states[state] for state in (State.PENDING, State.RUNNING, State.BLOCKED))
         stuck = {State.BLOCKED: states[State.BLOCKED], State.DEAD: halted}
         notes = "".join(f" ({count:,} {state})" for state, count in stuck.items() if count)
         clause = f"it waits in step {step.name!r} for {left:,} of {states.total():,} children{notes}"
-        return f"{clause} in batch {step.batch}", facts | {"batch": step.batch, "unfinished": left}
+        return f"{clause} in batch {step.batch_id}", facts | {"batch": step.batch_id, "unfinished": left}
     until = f"until {in_utc(step.until)}, in {about(step.until - now)}"
     if step.kind == StepKind.SLEEP:
         return f"it sleeps in step {step.name!r} {until}", facts
@@ -273,16 +277,16 @@ def stuck_waits(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     """Report the pending parents that won't go on by themselves."""
     blocked = f"""
 SELECT p.id, p.job, min(c.id) AS child FROM (SELECT id FROM {table_of(db, State.BLOCKED)}) c
-  JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch
-  JOIN rowlock_job p ON p.id = b.parent
+  JOIN rowlock_batch_job m ON m.job_id = c.id JOIN rowlock_batch b ON b.id = m.batch_id
+  JOIN rowlock_job p ON p.id = b.parent_id
  WHERE b.ended_at IS NULL AND p.state = 'pending' GROUP BY p.id, p.job"""
     halted = f"""
-SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for
-  JOIN rowlock_job p ON p.id = b.parent
+SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.id = b.waits_for_id
+  JOIN rowlock_job p ON p.id = b.parent_id
  WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")}"""
     parents = f"""
-SELECT p.id, p.job, b.waits_for FROM (SELECT s.job_id, s.batch FROM {waiting_parents(db)}) s
-  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch WHERE p.hold = '{Hold.CHILDREN}'"""
+SELECT p.id, p.job, b.waits_for_id FROM (SELECT s.job_id, s.batch_id FROM {waiting_parents(db)}) s
+  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch_id WHERE p.hold = '{Hold.CHILDREN}'"""
 
     def first(query: str, **params: Any) -> Any:
         rows = fetch(conn, text(f"SELECT q.*, count(*) OVER () AS jobs FROM ({query}) q ORDER BY id LIMIT 1"), params)
@@ -308,14 +312,14 @@ SELECT p.id, p.job, b.waits_for FROM (SELECT s.job_id, s.batch FROM {waiting_par
 def _in_cycles(conn: Connection, db: SqlContext, parents: str) -> list[Any]:
     """Return the rows of the query `parents` that wait for themselves, through other parents."""
     nested = f"""{parents}
-   AND EXISTS (SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for AND {IS_WAIT} AND w.kind = 'children')"""
+   AND EXISTS (SELECT 1 FROM rowlock_step w WHERE w.job_id = b.waits_for_id AND {IS_WAIT} AND w.kind = 'children')"""
     # Each cycle has a parent that isn't older than its child. Start there, and follow the children.
-    rows = fetch(conn, text(f"{nested} AND b.waits_for <= p.id ORDER BY p.id LIMIT {MAX_CYCLES}"))
+    rows = fetch(conn, text(f"{nested} AND b.waits_for_id <= p.id ORDER BY p.id LIMIT {MAX_CYCLES}"))
     found = {row.id: row for row in rows}
-    while ids := sorted({row.waits_for for row in rows} - found.keys()):
+    while ids := sorted({row.waits_for_id for row in rows} - found.keys()):
         rows = fetch(conn, uncached(f"{nested} AND p.id {db.dialect.in_ids(ids)}"))
         found |= {row.id: row for row in rows}
-    while len(children := {row.waits_for for row in found.values()} & found.keys()) < len(found):
+    while len(children := {row.waits_for_id for row in found.values()} & found.keys()) < len(found):
         found = {id: found[id] for id in children}
     return [found[id] for id in sorted(found)]
 
