@@ -424,8 +424,8 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
     ]
     assert [each._is_async for each in jobs.subscriptions] == [False, True, False, False, True, False]
     assert [each._signature.wants_context for each in jobs.subscriptions] == [True, True, True, False, True, True]
-    assert many.read('{"to": "ann"}') == many_at_once.read('{"to": "ann"}') == Mail("ann")
-    assert nothing.read('{"to"') is None
+    assert many._read('{"to": "ann"}') == many_at_once._read('{"to": "ann"}') == Mail("ann")
+    assert nothing._read('{"to"') is None
 
 
 def refused(text: str, table: QueueTable = PAYLOAD, **options: Any) -> str:
@@ -498,11 +498,11 @@ def test_a_payload_is_decoded_strictly() -> None:
     # contract: Q4 Q7 W5
     send = taking(Mail)
     assert not send._takes_row
-    assert send.read('{"to": "ann"}') == send.read(b'{"to":"ann"}') == Mail("ann")
-    assert taking(Note).read('{"text": "x"}') == {"text": "x"}
+    assert send._read('{"to": "ann"}') == send._read(b'{"to":"ann"}') == Mail("ann")
+    assert taking(Note)._read('{"text": "x"}') == {"text": "x"}
     for corrupt in ('{"to": 1}', '{"to": "ann", "cc": "bob"}', "{", b"\xff", None, 5, json.dumps([])):
         with pytest.raises(CorruptPayload):
-            send.read(corrupt)
+            send._read(corrupt)
 
 
 def test_a_plain_payload_is_what_is_stored() -> None:
@@ -528,8 +528,8 @@ def test_a_row_may_be_a_mapping(annotation: Any) -> None:
     # contract: Q4
     rows = taking(annotation, ROWS)
     assert rows._takes_row
-    assert rows.read(RAW) == RAW
-    assert rows.read(RAW) is not RAW
+    assert rows._read(RAW) == RAW
+    assert rows._read(RAW) is not RAW
 
 
 @pytest.fixture
@@ -544,7 +544,7 @@ def engine() -> Iterator[sa.Engine]:
 
 def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
     # contract: Q4
-    row = taking(MailJob, ROWS).read(RAW)
+    row = taking(MailJob, ROWS)._read(RAW)
     state: Any = sa.inspect(row)
     assert state.detached
     assert not state.modified
@@ -557,7 +557,7 @@ def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
         row.extra["n"] = 2  # a type that tracks changes within
         row.text = "new"
     with Session(engine) as session:
-        merged = session.merge(taking(MailJob, ROWS).read(RAW | {"body": "newer", "extra": {"n": 2}}))
+        merged = session.merge(taking(MailJob, ROWS)._read(RAW | {"body": "newer", "extra": {"n": 2}}))
         assert session.scalars(sa.select(MailJob.text)).all() == ["newer"]
         assert merged.extra == {"n": 2}
 
