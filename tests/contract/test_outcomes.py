@@ -29,7 +29,7 @@ class LaterOn(Retry):
     """A program's own word for it."""
 
     def __init__(self) -> None:
-        super().__init__(after=30)
+        super().__init__(delay=30)
 
 
 class Half(Retry):

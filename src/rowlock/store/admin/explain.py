@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.durations import about, in_utc
+from rowlock.model.durations import about, in_utc, whole_ms
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.payload.signature_changes import signature_changes
 from rowlock.model.settlement import ErrorCategory, State
@@ -337,7 +337,7 @@ def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answe
 def _remedy(record: JobRecord, versions: KnownVersions) -> tuple[list[str], str]:
     if record.error_category == ErrorCategory.CORRUPT_PAYLOAD:
         return ["replay", "purge"], "its payload can't be decoded: replay it with a program that can, or purge it"
-    why = why_not(versions, record)
+    why = why_not(versions, record, whole_ms(record.timeout))
     if why is None:
         return ["replay_runnable", "replay", "purge"], "this program can run it"
     return ["replay", "purge"], why

@@ -63,7 +63,7 @@ class ReplayRunnable(Change):
 
     @override
     def why_not(self, row: Any) -> str | None:
-        return why_not(self._versions, row)
+        return why_not(self._versions, row, row.timeout_ms)
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
@@ -74,7 +74,7 @@ class ReplayRunnable(Change):
         return Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
 
 
-def why_not(versions: KnownVersions, row: Any) -> str | None:
+def why_not(versions: KnownVersions, row: Any, timeout_ms: int) -> str | None:
     """Return why this application can't run the record, or None if it can."""
     if why := UNBLOCK.why_not(row):
         return why
@@ -84,8 +84,8 @@ def why_not(versions: KnownVersions, row: Any) -> str | None:
     if known is None:
         what = "with its signature" if any(each.job == row.job for each in versions) else "at all"
         return f"this program doesn't know job {row.job!r} {what}. Deploy a program that does, or purge the job."
-    if not (1 <= row.max_attempts <= MAX_ATTEMPTS and 1 <= row.timeout_ms <= known.timeout_max_ms):
-        return f"its stored limits (max_attempts {row.max_attempts}, timeout {row.timeout_ms} ms) are out of bounds"
-    if known.lease_ms is not None and known.lease_ms <= row.timeout_ms:
-        return f"its lease of {known.lease_ms} ms doesn't cover its stored timeout of {row.timeout_ms} ms"
+    if not (1 <= row.max_attempts <= MAX_ATTEMPTS and 1 <= timeout_ms <= known.timeout_max_ms):
+        return f"its stored limits (max_attempts {row.max_attempts}, timeout {timeout_ms} ms) are out of bounds"
+    if known.lease_ms is not None and known.lease_ms <= timeout_ms:
+        return f"its lease of {known.lease_ms} ms doesn't cover its stored timeout of {timeout_ms} ms"
     return None
