@@ -581,7 +581,7 @@ def test_a_row_has_the_mapped_class_of_its_table(engine: sa.Engine) -> None:
         goal: Mapped[str]
         __mapper_args__ = {"polymorphic_identity": "trip"}
 
-    read = taking(Task, QueueTable(Task, id="id")).read
+    read = taking(Task, QueueTable(Task, id="id"))._read
     call = read({"id": 1, "kind": "call", "number": "112"})
     assert type(call) is Call
     assert call.number == "112"
