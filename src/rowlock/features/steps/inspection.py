@@ -286,7 +286,8 @@ SELECT p.id, p.job, c.id AS child FROM rowlock_batch b JOIN rowlock_job c ON c.i
  WHERE b.ended_at IS NULL AND p.state = 'pending' AND {holds_up_parent("c")}"""
     parents = f"""
 SELECT p.id, p.job, b.waits_for_id FROM (SELECT s.job_id, s.batch_id FROM {waiting_parents(db)}) s
-  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch_id WHERE p.hold = '{Hold.CHILDREN}'"""
+  JOIN rowlock_job p ON p.id = s.job_id LEFT JOIN rowlock_batch b ON b.id = s.batch_id
+ WHERE p.hold = '{Hold.CHILDREN}'"""
 
     def first(query: str, **params: Any) -> Any:
         rows = fetch(conn, text(f"SELECT q.*, count(*) OVER () AS jobs FROM ({query}) q ORDER BY id LIMIT 1"), params)
