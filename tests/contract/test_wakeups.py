@@ -188,7 +188,8 @@ async def test_a_signal_wakes_a_worker(
                 return has_more
 
             monkeypatch.setattr(Waker, "_wake", wake_then_send)
-            monkeypatch.setattr(wakeups, "GAP_S", NEVER_MS)
+            monkeypatch.setattr(wakeups, "BURST", 0)
+            monkeypatch.setattr(wakeups, "BURST_GAP_S", NEVER_MS)
             monkeypatch.setattr("rowlock.features.steps.waker.monotonic", lambda: 0.0)
             waits.signal(rowlock.Signal[int]("another"), 0, id=id)
         await own.until_ran(1)
@@ -466,12 +467,39 @@ def test_notifications_are_throttled_for_each_queue(
         return bool(heard())
 
     assert all(notifies(ms) for ms in range(0, 100, 20))
-    assert [ms for ms in range(100, 320, 7) if notifies(ms)] == [100, 205, 310]
+    assert all(notifies(ms) for ms in (100, 103, 106))  # a request that enqueues three jobs
+    assert [ms for ms in range(200, 320, 4) if notifies(ms)] == list(range(200, 252, 4))
     assert notifies(320, queue="other")
+    assert [ms for ms in range(322, 360, 4) if notifies(ms)] == [350]
     assert not notifies(1000, delay=60)
     with engine.connect() as never_committed:
-        assert not notifies(1000, connection=never_committed)
+        assert not any(notifies(1000, connection=never_committed) for _ in range(10))
         assert notifies(1000)
+        assert notifies(1003)
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(("others", "expected"), [(1, [0, 40, 80, 120, 160, 200]), (15, [0, 40, 160])])
+def test_the_jobs_of_other_processes_add_to_a_burst(
+    app: App,
+    ping: Any,
+    engine: sa.Engine,
+    heard: Callable[[], list[str]],
+    monkeypatch: pytest.MonkeyPatch,
+    others: int,
+    expected: list[int],
+) -> None:
+    # contract: K4: sixteen callers that wait in line for their commits each look slow
+    def notifies(ms: int) -> bool:
+        monkeypatch.setattr(wakeups, "monotonic", lambda: ms / 1000)
+        with engine.begin() as conn:
+            conn.exec_driver_sql(
+                f"SELECT nextval(pg_get_serial_sequence('rowlock_job', 'id')) FROM generate_series(1, {others})"
+            )
+            ping.using(conn).enqueue()
+        return bool(heard())
+
+    assert [ms for ms in range(0, 240, 40) if notifies(ms)] == expected
 
 
 @POSTGRESQL

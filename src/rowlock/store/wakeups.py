@@ -5,8 +5,11 @@ Workers also poll, so a missed wake-up only adds latency. A spurious wake-up is 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
+from math import inf
 from time import monotonic
 
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
@@ -38,12 +41,26 @@ class Wakeups:
 
 
 GAP_S = 0.01
-"""The minimum seconds between notifications. An insert within this gap extends it to `BURST_GAP_S`."""
+"""Inserts that keep coming with shorter pauses than this become a burst."""
+BURST = 8
+"""How many inserts in quick succession aren't a burst yet. Each of them notifies."""
+MAX_LEVEL = 3 * BURST
+"""A burst outlasts a short stall, but any pause of 0.16 s ends it."""
 BURST_GAP_S = 0.1
 """The time between two notifications in a burst."""
 THROTTLED_S = BURST_GAP_S + GAP_S
 """For this long after a notification, its process may insert without sending another."""
 MAX_QUEUES = 1_000
+
+
+@dataclass(slots=True)
+class _Traffic:
+    """A leaky bucket. Each insert adds one to its level, and each pause of `GAP_S` takes one away."""
+
+    level: float = 0
+    others: int = 0
+    seen_at: float = -inf
+    sent_at: float = -inf
 
 
 class NotifyThrottle:
@@ -54,8 +71,18 @@ class NotifyThrottle:
     """
 
     def __init__(self) -> None:
-        self._last: dict[tuple[str, bool], tuple[float, float]] = {}
-        """The time of the last notification and the minimum gap after it, by (queue, autocommit)."""
+        self._traffic: defaultdict[tuple[str, bool], _Traffic] = defaultdict(_Traffic)
+        """By queue, and whether the inserts are in autocommit."""
+        self._others, self._last_id = 0, inf
+
+    def inserted(self, ids: Sequence[int]) -> None:
+        """Count the jobs of other processes, by the ids that this one has skipped. They add to a burst.
+
+        A caller that waits in line for its commit looks idle from here, and would otherwise go on notifying.
+        """
+        if ids:
+            self._others += int(max(min(ids) - self._last_id - 1, 0))
+            self._last_id = max(ids)
 
     @contextmanager
     def inserting(self, queues: Iterable[str], *, autocommit: bool) -> Generator[list[str]]:
@@ -64,16 +91,19 @@ class NotifyThrottle:
         Inserts in `autocommit` are throttled separately. A transaction's NOTIFY is delivered only at its commit, so it
         must not suppress the notifications of jobs that are already committed.
         """
-        if len(self._last) > MAX_QUEUES:
-            self._last.clear()
+        if len(self._traffic) > MAX_QUEUES:
+            self._traffic.clear()
         now, allowed = monotonic(), list[str]()
-        for queue in queues:
-            sent_at, gap_s = self._last.get((queue, autocommit), (now, 0.0))
-            if now - sent_at >= gap_s:
+        traffic = {queue: self._traffic[queue, autocommit] for queue in queues}
+        for queue, each in traffic.items():
+            if each.level < BURST or now - each.sent_at >= BURST_GAP_S:
                 allowed.append(queue)
-                sent_at = now
-            self._last[queue, autocommit] = (sent_at, BURST_GAP_S)
+                each.sent_at = now
         yield allowed
-        # The gap begins after the insert. Otherwise every insert would notify as soon as commits become slow.
-        for queue in allowed:
-            self._last[queue, autocommit] = (monotonic(), GAP_S)
+        # Pauses begin after the insert. Otherwise every insert would notify as soon as commits become slow.
+        for queue, each in traffic.items():
+            level = min(each.level + 1 + self._others - each.others, MAX_LEVEL)
+            each.level = max(level - max(now - each.seen_at, 0) / GAP_S, 1)
+            each.others, each.seen_at = self._others, monotonic()
+            if queue in allowed:
+                each.sent_at = each.seen_at
