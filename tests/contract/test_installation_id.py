@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,8 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context
 from rowlock.errors import NotMigrated, StartRefused, UnsupportedDatabase, WrongDatabase
+from rowlock.store.dialects.drivers import driver_of
+from support import drivers, pooler
 from support.databases import Database, SQLite, make_database
 from support.jobtable import statements
 from support.live import Live
@@ -195,10 +197,10 @@ def test_identity_is_checked_once_per_transaction(app: App, ping: Any, engine: s
         for _ in range(3):
             ping.using(conn).enqueue()
     assert len(sent) == 3
-    assert all("INSERT INTO rowlock_job" in statement for statement in sent)
+    assert all("INSERT INTO" in statement for statement in sent)
 
 
-@pytest.mark.databases("mariadb", "mysql", reason="E3: only there, a failed INSERT leaves the transaction usable")
+@SERVERS
 def test_the_insert_checks_the_database_itself(app: App, ping: Any, engine: sa.Engine, elsewhere: Database) -> None:
     # contract: E3
     with closing(App(elsewhere.url)) as other:
@@ -210,15 +212,130 @@ def test_the_insert_checks_the_database_itself(app: App, ping: Any, engine: sa.E
             assert ping.using(conn).enqueue().created
         assert len(sent) == 1
         conn.commit()
-        conn.exec_driver_sql(f"USE {elsewhere.parsed.database}")
+        is_postgresql = conn.dialect.name == "postgresql"
+        conn.exec_driver_sql("SET search_path TO nowhere" if is_postgresql else f"USE {elsewhere.parsed.database}")
         with pytest.raises(WrongDatabase):
             ping.using(conn).enqueue()
-        assert conn.exec_driver_sql("SELECT count(*) FROM rowlock_job").scalar_one() == 0
+        table, rows = ("public.rowlock_job", 2) if is_postgresql else ("rowlock_job", 0)
+        assert conn.exec_driver_sql(f"SELECT count(*) FROM {table}").scalar_one() == rows
         conn.invalidate()
     assert count(engine) == 2
 
 
 POSTGRESQL = pytest.mark.databases("postgresql", reason="E3: libpq's words and schemas are PostgreSQL's")
+
+
+@POSTGRESQL
+@pytest.mark.parametrize(
+    "driver", ["psycopg", "psycopg-async", "psycopg2", "asyncpg", "psycopg-pgbouncer", "asyncpg-pgbouncer"]
+)
+async def test_a_plain_drivers_enqueue_is_one_statement(
+    app: App, ping: Any, engine: sa.Engine, database: Database, driver: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E3
+    if "pgbouncer" in driver and pooler.found() is None:
+        pytest.skip("needs pgbouncer")
+    with pooler.pooled(database) if "pgbouncer" in driver else nullcontext(database.url) as url:
+        async with drivers.connect(driver, sa.make_url(url)) as caller:
+            kind: Any = driver_of(caller.raw)
+            sent, run = list[str](), kind.run
+            monkeypatch.setattr(kind, "run", lambda self, sql, *params: sent.append(sql) or run(self, sql, *params))
+            for _ in range(2):
+                sent.clear()
+                await caller.begin()
+                await caller.call(ping.using(caller.raw), "enqueue")
+                await caller.end("commit")
+            assert len(sent) == 1
+            await caller.begin()
+            await caller.sql("SET LOCAL search_path TO nowhere")
+            with pytest.raises(WrongDatabase):
+                await caller.call(ping.using(caller.raw), "enqueue")
+            await caller.sql("SELECT 1")
+            await caller.end("commit")
+        await app.aclose()
+        engine.dispose()  # the pooler's end waits for all sessions
+    assert count(engine) == 2
+
+
+@POSTGRESQL
+async def test_a_sessions_enqueue_is_one_statement_that_its_listeners_see(
+    app: App, ping: Any, engine: sa.Engine, database: Database
+) -> None:
+    # contract: E3
+    aengine = create_async_engine(database.async_url)
+    for _ in range(2):  # first without listeners
+        with Session(engine) as session, session.begin():
+            ping.using(session).enqueue()
+        async with AsyncSession(aengine) as asession, asession.begin():
+            await ping.using(asession).aenqueue()
+    with statements(engine) as sent, Session(engine) as session, session.begin():
+        ping.using(session).enqueue()
+    with statements(aengine.sync_engine) as async_sent:
+        async with AsyncSession(aengine) as asession, asession.begin():
+            await ping.using(asession).aenqueue()
+    await aengine.dispose()
+    await app.aclose()
+    assert (len(sent), len(async_sent), count(engine)) == (1, 1, 6)
+
+
+@POSTGRESQL
+def test_a_connection_that_reconnects_elsewhere_is_refused(
+    app: App, ping: Any, engine: sa.Engine, elsewhere: Database, other: sa.Engine
+) -> None:
+    # contract: E3: the URL stays the same, as when a host name moves to another server
+    moving = sa.create_engine(engine.url)
+    with moving.connect() as conn:
+        ping.using(conn).enqueue()
+        conn.invalidate()
+    sa.event.listen(moving, "do_connect", lambda *args: args[-1].update(dbname=elsewhere.parsed.database))
+    with moving.begin() as conn, pytest.raises(WrongDatabase):
+        ping.using(conn).enqueue()
+    moving.dispose()
+    assert (count(engine), count(other)) == (0, 0)
+
+
+@POSTGRESQL
+def test_a_role_that_cant_see_the_tables_is_refused(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E3
+    ping.enqueue()
+    with engine.connect() as conn:  # rolled back
+        conn.exec_driver_sql("REVOKE ALL ON SCHEMA public FROM PUBLIC")
+        conn.exec_driver_sql("SET LOCAL ROLE pg_signal_backend")
+        with pytest.raises(WrongDatabase):
+            ping.using(conn).enqueue()
+        conn.exec_driver_sql("RESET ROLE")
+        assert ping.using(conn).enqueue().created
+
+
+@POSTGRESQL
+@pytest.mark.new_database
+def test_a_renamed_schema_fails_one_enqueue(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E3
+    name = '"Odd :name, 100%%"'
+    with engine.connect() as conn:  # rolled back
+        ping.using(conn).enqueue()
+        conn.exec_driver_sql(f"ALTER SCHEMA public RENAME TO {name}")
+        conn.exec_driver_sql(f"SET LOCAL search_path TO {name}")
+        with pytest.raises(NotMigrated), conn.begin_nested():
+            ping.using(conn).enqueue()
+        assert all(ping.using(conn).enqueue().created for _ in range(2))
+
+
+@POSTGRESQL
+def test_an_enqueue_in_a_named_schema_is_one_statement(
+    app_factory: AppFactory, database: Database, engine: sa.Engine
+) -> None:
+    # contract: E3
+    app = app_factory(settings={"database": {"default": {"url": database.url, "schema": "named"}}})
+
+    @app.job(max_attempts=1, timeout=10, name="job")
+    def job() -> None: ...
+
+    with engine.begin() as conn:
+        job.using(conn).enqueue()
+    with statements(engine) as sent, engine.begin() as conn:
+        job.using(conn).enqueue()
+    assert (len(sent), len(app.jobs.list().items)) == (1, 2)
 
 
 @POSTGRESQL

@@ -27,7 +27,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database, StoreFunction
 from rowlock.store.connections.engines import is_cut
-from rowlock.store.connections.installation import TRUSTED
+from rowlock.store.connections.installation import SEEN, TRUSTED
 from rowlock.store.connections.pool import IDLE_BEFORE_CHECK, USED_AT
 from rowlock.store.dialects import DIALECTS, dialect_for
 from rowlock.store.driver.interrupts import guard
@@ -105,7 +105,9 @@ class DjangoDatabase(Database):
             engine.dialect.initialize(conn)
             self.use_server_dialect(DIALECTS[self.vendor.dialect_name(wrapper)])
             self._borrowing_engine = engine
-        if not self._has_own_url:
+        if self._has_own_url:
+            borrowed.info[SEEN] = borrowed.lasting_info().setdefault(SEEN, {})
+        else:
             borrowed.info[TRUSTED] = self
         return Connection(self._borrowing_engine, borrowed)
 

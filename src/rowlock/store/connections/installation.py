@@ -7,6 +7,7 @@ database, and one can reach a different database later.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -46,15 +47,22 @@ def is_same_installation(conn: Connection, db: Database) -> bool:
     return db.installation is not None and _has_same_id(conn, db)
 
 
-def last_tables_id(conn: Connection, db: Database) -> object:
-    """Return the `tables_id` with which this connection last passed the check, or None."""
-    seen: _CachedCheck | None = conn.info.get(SEEN, {}).get(db.schema)
-    return seen.tables_id if seen is not None and seen.installation == db.installation else None
+def write_if_checked(conn: Connection, db: Database, write: Callable[[object], bool]) -> bool:
+    """Call `write` with the `tables_id` with which this connection last passed the check. Return whether it wrote.
+
+    If it doesn't, or fails, the next check starts afresh. The session or its schema may have changed.
+    """
+    by_schema: dict[str | None, _CachedCheck] = conn.info.get(SEEN, {})
+    seen = by_schema.pop(db.schema, None)
+    if seen is None or seen.installation != db.installation or not write(seen.tables_id):
+        return False
+    by_schema[db.schema] = seen
+    return True
 
 
 def require(conn: Connection, db: Database) -> None:
     """Verify that the connection points to `db`, bypassing the cache. Raises `WrongDatabase`."""
-    conn.info.pop(SEEN, None)
+    conn.info.get(SEEN, {}).clear()
     if not _has_same_id(conn, db):
         raise _wrong_database_error(conn, db)
 

@@ -8,7 +8,6 @@ from contextlib import closing, suppress
 from functools import cache
 from importlib import import_module
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -22,8 +21,6 @@ from rowlock.store.driver.interrupts import GRACE_S
 
 Rows = tuple[Any, Iterable[Any], int, Any]
 """A cursor's `description`, rows, `rowcount` and `lastrowid`."""
-_INFO: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
-"""What earlier calls have found out about a connection, such as its installation id."""
 
 
 class _Cursor:
@@ -66,8 +63,7 @@ class Driver(Borrowed):
 
     def borrow(self) -> Connection | AsyncConnection:
         """Return the SQLAlchemy connection for one call."""
-        with suppress(TypeError):  # sqlite3 allows no weak references
-            self.info = _INFO.setdefault(self.driver_connection, self.info)
+        self.info = self.lasting_info()
         conn = Connection(_engine(self.scheme), self.dbapi_connection)
         return AsyncConnection(AsyncEngine(conn.engine), conn) if self.is_async else conn
 

@@ -31,7 +31,10 @@ class EnqueueHooks(ABC):
     """Whether `insert_if_at` is implemented."""
 
     def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> list[Inserted]:
-        """Insert a row only if the session has this `tables_id`. The transaction stays usable either way."""
+        """Insert a row only if the session has this `tables_id`.
+
+        The transaction stays usable either way, unless those tables are gone, or the session has lost its rights.
+        """
         raise NotImplementedError
 
     @abstractmethod

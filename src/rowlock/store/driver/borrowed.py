@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakKeyDictionary
+
+_INFO: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
 
 
 class Borrowed:
@@ -16,6 +19,13 @@ class Borrowed:
     def __init__(self, raw: Any) -> None:
         self.driver_connection = raw
         self.info: dict[str, Any] = {}
+
+    def lasting_info(self) -> dict[str, Any]:
+        """Return what earlier calls have found out about the connection, such as its installation id."""
+        try:
+            return _INFO.setdefault(self.driver_connection, {})
+        except TypeError:  # sqlite3 allows no weak references
+            return {}
 
     @property
     def dbapi_connection(self) -> Any:

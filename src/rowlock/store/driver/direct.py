@@ -1,8 +1,8 @@
 """Send the frequent statements on the driver's cursor: poll, claim, settle, renew and insert.
 
 SQLAlchemy's execution and result objects take more CPU time than the driver does. SQLAlchemy still opens the
-connection, writes the placeholders and classifies errors. It also executes the statement if the connection is a
-caller's or a handler's, or if a listener or a log wants to see it.
+connection, writes the placeholders and classifies errors. It also executes the statement if a listener or a log wants
+to see it, or if the connection is a caller's or a handler's. `fetch` makes an exception for their open transactions.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from sqlalchemy.exc import DBAPIError, InternalError, NotSupportedError
 from sqlalchemy.util import await_only
 
 from rowlock.store.driver import connection_events
+from rowlock.store.driver.borrowed import Borrowed
 
 OWN = "rowlock_own"
 """The execution option that marks the engines whose connections only Rowlock uses."""
@@ -39,7 +40,7 @@ def fetch(conn: Connection, statement: TextClause | TextualSelect, params: Mappi
 
     Its translation is cached by identity, so pass the same object each time.
     """
-    if not _is_own(conn) or _is_watched(conn):
+    if not (_is_own(conn) or _has_begun(conn)) or _is_watched(conn):
         result = conn.execute(statement, params)
         return _named(result.keys(), result.all())
     query = _query(statement, conn.dialect.paramstyle)
@@ -94,6 +95,11 @@ def execute_all(conn: Connection, statements: Sequence[str], params: Mapping[str
 
 def _is_own(conn: Connection) -> bool:
     return OWN in conn.get_execution_options()
+
+
+def _has_begun(conn: Connection) -> bool:
+    """Return whether SQLAlchemy has no transaction to begin before a statement, and no failed savepoint to refuse."""
+    return (conn.in_transaction() and conn.get_nested_transaction() is None) or isinstance(conn.connection, Borrowed)
 
 
 def _is_watched(conn: Connection) -> bool:

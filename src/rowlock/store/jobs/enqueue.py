@@ -13,7 +13,7 @@ from rowlock.errors import TransactionConflict
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.installation import last_tables_id
+from rowlock.store.connections.installation import write_if_checked
 from rowlock.store.connections.operation import On, Operation, Step, check_database
 from rowlock.store.feature import EnqueueWrites, Requests
 from rowlock.store.jobs.cancel_requests import cancel_requested
@@ -80,9 +80,10 @@ def _join_unchecked(db: Database, requests: Requests) -> Operation[Results]:
     """Try an INSERT that checks the caller's database itself, which saves a round trip. Return nothing if it can't."""
     if db.dialect.enqueue.checks_database and len(requests) == 1:
         [(job, of_job)] = requests.items()
-        if len(of_job) == 1 and job._parameters.fingerprint in db.payload_schemas:
+        if len(of_job) == 1 and of_job[0].expires is None and job._parameters.fingerprint in db.payload_schemas:
             insertion = Insertion(db, job._insert_policy, of_job)
-            if (yield Step(lambda conn: insertion.join_if_at(conn, last_tables_id(conn, db)))):
+            step = Step(lambda conn: write_if_checked(conn, db, partial(insertion.join_if_at, conn)))
+            if not insertion.has_keys and (yield step):
                 return {job: insertion.results()}
     return {}
 

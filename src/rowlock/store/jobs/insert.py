@@ -156,9 +156,8 @@ class Insertion:
         return blind
 
     def join_if_at(self, conn: Connection, tables_id: object) -> bool:
-        """Write the only job if it is plain, and the caller's session still has this `tables_id`. Return if it did."""
-        if tables_id is not None and not (self._keyed or self._expiring):
-            self._ids |= dict(self._db.dialect.enqueue.insert_if_at(conn, self._db, self._rows[0], tables_id))
+        """Write the only job, a plain one, if the caller's session still has this `tables_id`. Return if it did."""
+        self._ids |= dict(self._db.dialect.enqueue.insert_if_at(conn, self._db, self._rows[0], tables_id))
         return bool(self._ids)
 
     def insert_under_key_lock(self, own: Connection, conn: Connection) -> DBAPIError | None:

@@ -35,6 +35,7 @@ class CitusConnector(PostgreSQLConnector):
 class CitusEnqueue(PostgreSQLEnqueue):
     """`dialect.enqueue` for Citus."""
 
+    checks_database: ClassVar[bool] = False  # `tables_id` must run in each transaction
     lock_timeout_needs_transaction: ClassVar[bool] = True
     forward_timeout: ClassVar[str | None] = sql.FORWARD_TIMEOUT
 

@@ -28,16 +28,25 @@ from rowlock.store.types import (
 class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for PostgreSQL."""
 
+    checks_database: ClassVar[bool] = True
     forward_timeout: ClassVar[str | None] = None
     """A statement that sends the transaction's lock timeout to the server with the rows, if that is another one."""
 
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: Any) -> list[Inserted]:
+        oid, schema = tables_id
+        # Name the schema. If the session has left it, a bare name would abort the caller's transaction.
+        table = "rowlock_job" if db.schema else schema.replace(":", r"\:") + ".rowlock_job"
+        return self.insert(conn, db, [row], table, meta=self.dialect.in_schema(db, "rowlock_meta"), meta_oid=oid)
+
+    def insert(
+        self, conn: Connection, db: DialectContext, rows: Sequence[NewJob], table: str | None = None, **check: object
+    ) -> list[Inserted]:
         # Use the statement's start time for all rows. The caller's transaction may have started long ago.
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:
             given = {name: value for name, value in rows[0]._asdict().items() if value is not None}
-            statement = sql.insert_one(now, tuple(given), rows[0].exact, rows[0].is_limited)
-            params = given | db.now_params()
+            statement = sql.insert_one(now, tuple(given), rows[0].exact, rows[0].is_limited, table)
+            params = given | check | db.now_params()
         else:
             arrays = sql.arrays_of(rows)
             params = rows[0]._asdict() | arrays | db.now_params()
@@ -49,6 +58,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
                 made = self._insert_and_notify(conn, statement, params)
             else:
                 made = direct.fetch(conn, cached_text(statement, "nonce", "id"), params)
+            db.notify_throttle.inserted([row.id for row in made])
         return [Inserted(row.nonce, row.id) for row in made]
 
     def notify(self, conn: Connection, db: DialectContext, queue: str) -> None:
@@ -104,4 +114,5 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return insert_within(conn, timeout_ms, insert, self.forward_timeout)
 
     def tables_id(self, conn: Connection, db: DialectContext) -> object:
-        return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()
+        found = fetch(conn, cached_text(sql.TABLES_ID), {"meta": self.dialect.in_schema(db, "rowlock_meta")})
+        return tuple(found[0]) if found else None

@@ -164,6 +164,11 @@ INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state,
 ON_KEY_CONFLICT = f"""
     ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING"""
 _RETURNING = "\nRETURNING nonce, id"
+_IF_SAME_TABLES = "\n WHERE CAST(CAST(to_regclass(:meta) AS oid) AS bigint) = :meta_oid"
+TABLES_ID = """
+SELECT CAST(oid AS bigint), CAST(CAST(relnamespace AS regnamespace) AS text)
+  FROM pg_class WHERE oid = to_regclass(:meta)"""
+"""The OID of the `rowlock_meta` that a session sees, and the quoted name of its schema."""
 
 
 _ROW_TYPES = {
@@ -187,15 +192,19 @@ def _due(run_at: str, delay_ms: str, now: str, exact: bool) -> str:
 
 
 @lru_cache(maxsize=128)
-def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool) -> str:
-    """Build a single-row INSERT. The `given` values are parameters, and the others are NULL."""
+def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool, checked_table: str | None = None) -> str:
+    """Build a single-row INSERT. The `given` values are parameters, and the others are NULL.
+
+    With `checked_table`, it inserts into that table, and only if the session sees the tables that were checked.
+    """
     value = {name: f"CAST({f':{name}' if name in given else 'NULL'} AS {kind})" for name, kind in _ROW_TYPES.items()}
     columns, values = _limited(value) if limited else ("", "")
-    return f"""{_INSERT.format(more=columns)}
-VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
+    where = _IF_SAME_TABLES if checked_table else ""
+    return f"""{_INSERT.format(more=columns).replace("rowlock_job", checked_table or "rowlock_job")}
+SELECT  :job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
         CAST(:nonce AS text), {now},
-        {value["expires_at"]}{values}){ON_KEY_CONFLICT if "key" in given else ""}{_RETURNING}"""
+        {value["expires_at"]}{values}{where}{ON_KEY_CONFLICT if "key" in given else ""}{_RETURNING}"""
 
 
 @lru_cache(maxsize=64)
