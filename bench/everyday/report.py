@@ -1,7 +1,8 @@
-"""The everyday results as a chart and a table. `python -m bench.everyday.report RESULTS` puts both into the docs."""
+"""The results as a chart and as tables. `python -m bench.everyday.report RESULTS` puts them into the docs."""
 
 from __future__ import annotations
 
+import statistics
 import sys
 import time
 from pathlib import Path
@@ -10,19 +11,25 @@ from typing import Any
 from bench.results import read
 
 DOCS = Path(__file__).parents[2] / "docs"
-MARK = "<!-- results -->"
 DATABASES = {"postgresql": "PostgreSQL", "sqlite": "SQLite", "mariadb": "MariaDB", "mysql": "MySQL", "redis": "Redis"}
 PANELS = (
     ("backlog-200", "jobs_per_s", "Empty jobs a second: 200 declared jobs, 4 slots"),
     ("io", "jobs_per_s", "Jobs of 10 ms a second: 20 declared jobs, 32 slots"),
     ("network", "jobs_per_s", "Empty jobs a second with 1 ms of network delay: 200 declared jobs, 4 slots"),
     ("backlog-200", "enqueues_per_s", "Single enqueues a second"),
-    ("steady-200", "p50_ms", "Median ms from enqueue to start, at 50 jobs a second (less is better)"),
+    ("transaction", "call_ms", "Median ms of an enqueue call, with Rowlock in your transaction (less is better)"),
+    ("random-20", "p50_ms", "Median ms from call to start, at 20 random arrivals a second (less is better)"),
+    ("random-20", "p90_ms", "90th percentile of that time (less is better)"),
     ("light-0", "cpu_ms_per_s", "An idle worker's CPU time, in ms a second (less is better)"),
     ("light-20", "cpu_ms_per_s", "A worker's CPU time at 20 jobs a second, in ms a second (less is better)"),
     ("light-0", "statements_per_s", "An idle worker's statements a second (less is better)"),
     ("light-20", "statements_per_s", "A worker's statements a second at 20 jobs a second (less is better)"),
 )
+STEPS = {
+    "step_cpu_ms": "A step: CPU time in ms",
+    "fan_out_cpu_ms": "One of 100 children: CPU time in ms",
+    "child_ms": "A single child: ms until its parent goes on",
+}
 Panels = dict[str, dict[str, float]]
 """The values by title and contender."""
 
@@ -36,6 +43,29 @@ def panels(rows: list[dict[str, Any]]) -> Panels:
             if row["of"]["scenario"] == scenario and figure in row:
                 name = f"{row['of']['library'].capitalize()}, {DATABASES[row['database']]}"
                 found.setdefault(title, {})[name] = row[figure]
+    return found
+
+
+def other_tables(rows: list[dict[str, Any]]) -> dict[str, Panels]:
+    """Return the latest figures of the parts `celery`, `kinds` and `steps` on PostgreSQL, by part."""
+    found: dict[str, Panels] = {}
+    for row in (row for row in rows if row["database"] == "postgresql"):
+        of, cells = row["of"], []
+        if row["part"] == "celery":
+            what = f"Tasks of {of['work_ms']} ms" if of["work_ms"] else "Empty tasks"
+            title = f"{what} a second, {'in chains of two' if of['chains'] else 'with the pool `' + of['pool'] + '`'}"
+            for name, runs in zip(("On Rowlock", "On Redis"), zip(*row["runs"], strict=True), strict=True):
+                cells.append((title, name, statistics.median(run["jobs_per_s"] for run in runs)))
+                if of == {"pool": "prefork", "work_ms": 0, "chains": False}:
+                    calls = statistics.median(run["enqueues_per_s"] for run in runs)
+                    cells.append(("Calls of `delay` a second", name, calls))
+        elif row["part"] == "kinds":
+            cells = [("Empty jobs a second", of["kind"].capitalize(), row["rate"])]
+        elif row["part"] == "steps":
+            name = {"rowlock": "Rowlock", "dbos": "DBOS"}[of["library"]]
+            cells = [(title, name, row[figure]) for figure, title in STEPS.items()]
+        for title, name, value in cells:
+            found.setdefault(row["part"], {}).setdefault(title, {})[name] = value
     return found
 
 
@@ -66,7 +96,7 @@ def chart(found: Panels) -> str:
 
 
 def table(found: Panels) -> str:
-    """Return the chart's figures in Markdown."""
+    """Return the figures in Markdown."""
     names = list(dict.fromkeys(name for values in found.values() for name in values))
     lines = [["", *names], ["---"] * (len(names) + 1)]
     for title, values in found.items():
@@ -79,17 +109,21 @@ def number(value: float) -> str:
 
 
 def publish(results: Path, docs: Path) -> None:
-    """Write the chart, and replace the text between the two marks of the performance page."""
+    """Write the chart, and replace the text between each pair of marks on the performance page."""
     rows = read(results)
     if not (found := panels(rows)):
         raise SystemExit(f"{results} has no everyday results; run make bench ARGS=everyday")
     (docs / "assets/performance.svg").write_text(chart(found), encoding="utf-8")
     page = docs / "is-it-for-me/performance.md"
-    before, _, after = page.read_text(encoding="utf-8").split(MARK)
     image = "![Bar chart of the table below](../assets/performance.svg)"
     day = time.strftime("%Y-%m-%d", time.gmtime(rows[-1]["at"]))
-    text = f"\n\n{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured.\n\n"
-    page.write_text(MARK.join([before, text, after]), encoding="utf-8")
+    sections = {part: table(figures) for part, figures in other_tables(rows).items()}
+    sections["results"] = f"{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured."
+    text = page.read_text(encoding="utf-8")
+    for name, section in sections.items():
+        before, _, after = text.split(mark := f"<!-- {name} -->")
+        text = mark.join([before, f"\n\n{section}\n\n", after])
+    page.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import signal
 import statistics
 import subprocess
@@ -17,6 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
 
 from bench.drain import cpu_s
 from bench.everyday.libraries import COMMANDS, EVENT, PROGRAMS, Program, functions
@@ -45,6 +48,10 @@ class Scenario(NamedTuple):
     is_large: bool = False
     is_chained: bool = False
     """Whether the backlog consists of Celery's chains, with two tasks each."""
+    is_random: bool = False
+    """Whether jobs arrive independently of each other (a Poisson process), instead of evenly."""
+    in_transaction: bool = False
+    """Whether to time only the enqueue call. Rowlock's joins a session's transaction."""
 
 
 SCENARIOS = {
@@ -52,6 +59,8 @@ SCENARIOS = {
     "backlog-200": Scenario(declared=200),
     "io": Scenario(declared=20, slots=32, work_ms=10),
     "steady-200": Scenario(declared=200, per_second=50),
+    "random-20": Scenario(declared=200, per_second=20, is_random=True),
+    "transaction": Scenario(declared=1, in_transaction=True),
     "network": Scenario(declared=200, delay_ms=1),
     "light-0": Scenario(declared=200, light=True),
     "light-20": Scenario(declared=200, per_second=20, light=True),
@@ -98,7 +107,8 @@ class Worker:
 def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[str, float]:
     """Return `jobs_per_s` and `enqueues_per_s`, and the CPU time of the worker and the enqueuing process for each.
 
-    A steady scenario runs a tenth of `jobs`, and returns `p50_ms` and `p99_ms` from the enqueue call to the start.
+    A steady scenario runs a tenth of `jobs`, and returns `p50_ms`, `p90_ms` and `p99_ms` from the call to the start.
+    One in a transaction enqueues as many, and returns the median `call_ms`.
     A light one lasts a second for every 200 `jobs`, and returns the worker's `cpu_ms_per_s` and `statements_per_s`.
     """
     with (
@@ -107,6 +117,8 @@ def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[
     ):
         program.setup()
         _enqueue(program, WARM_UP)
+        if scenario.in_transaction:
+            return {"call_ms": statistics.median(_calls_ms(program, here, WARM_UP + jobs // 10)[WARM_UP:])}
         if scenario.light:
             with _worker(scenario, library, here.url) as worker:
                 return _cost(worker, program, here, scenario.per_second, seconds=jobs / 200)
@@ -114,10 +126,10 @@ def measure(scenario: Scenario, library: str, database: str, jobs: int) -> dict[
             jobs = max(2, jobs // 10)
             with _worker(scenario, library, here.url) as worker:
                 worker.wait_for(WARM_UP)
-                _enqueue(program, jobs, scenario.per_second)
+                _enqueue(program, jobs, scenario.per_second, is_random=scenario.is_random)
                 waits = [1000 * (started - sent) for sent, started, _ in worker.times(jobs)]
             percentiles = statistics.quantiles(waits, n=100, method="inclusive")
-            return {"p50_ms": percentiles[49], "p99_ms": percentiles[98]}
+            return {"p50_ms": percentiles[49], "p90_ms": percentiles[89], "p99_ms": percentiles[98]}
         began = time.process_time()
         enqueue_s = (_enqueue_chains if scenario.is_chained else _enqueue)(program, jobs)
         enqueue_cpu_s = time.process_time() - began
@@ -180,14 +192,34 @@ def large_program(library: str, database: str) -> float:
             return worker.proportional_mib()
 
 
-def _enqueue(program: Program, jobs: int, per_second: int = 0) -> float:
+def _enqueue(program: Program, jobs: int, per_second: int = 0, *, is_random: bool = False) -> float:
     """Enqueue one job at a time, of each declared job in turn. Return the seconds that it took."""
-    began = time.monotonic()
+    began = due = time.monotonic()
+    arrivals = random.Random(0)  # the same for each library
     for number in range(jobs):
         if per_second:
-            time.sleep(max(0, began + number / per_second - time.monotonic()))
+            time.sleep(max(0, due - time.monotonic()))
+            due += arrivals.expovariate(per_second) if is_random else 1 / per_second
         program.enqueuers[number % len(program.enqueuers)](time.time())
     return time.monotonic() - began
+
+
+def _calls_ms(program: Program, here: Place, jobs: int) -> list[float]:
+    """Return how long each enqueue took. Rowlock's is in a transaction that has written a row, and commits anyway."""
+
+    def call_ms() -> float:
+        return 1000 * _enqueue(program, 1)
+
+    if not isinstance(program.app, App):
+        return [call_ms() for _ in range(jobs)]
+    here.execute("CREATE TABLE customer (id integer)")
+    engine, took = create_engine(here.engine().url), []
+    for _ in range(jobs):
+        with Session(engine) as session, session.begin(), program.app.bind(session):
+            session.execute(text("INSERT INTO customer VALUES (1)"))
+            took.append(call_ms())
+    engine.dispose()
+    return took
 
 
 def _enqueue_chains(program: Program, jobs: int) -> float:

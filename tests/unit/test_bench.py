@@ -66,7 +66,16 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     assert [(row["part"], row["of"]) for row in found if row["part"] != "pages"] == [
         *(
             ("everyday", {"scenario": name, "library": "rowlock"})
-            for name in ("backlog", "backlog-200", "io", "steady-200", "light-0", "light-20")
+            for name in (
+                "backlog",
+                "backlog-200",
+                "io",
+                "steady-200",
+                "random-20",
+                "transaction",
+                "light-0",
+                "light-20",
+            )
         ),
         ("idle", {}),
         *(("kinds", {"kind": kind}) for kind in ("plain", "transactional", "locked")),
@@ -89,8 +98,26 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     title, name, figure, *_ = (each.text or "" for each in ET.fromstring(chart).findall("{*}text"))
     assert name == "Rowlock, SQLite"
     assert float(figure.replace(",", "")) == pytest.approx(found[1]["jobs_per_s"], abs=0.5)
-    assert "An idle worker's CPU time" in chart
+    assert all(words in chart for words in ("An idle worker's CPU time", "90th percentile", "in your transaction"))
     assert f"| {title} | {figure} |" in page.read_text()
+
+
+def test_publishing_fills_the_other_tables(tmp_path: Path) -> None:
+    runs = [[{"jobs_per_s": 601, "enqueues_per_s": 602}, {"jobs_per_s": 701, "enqueues_per_s": 702}]]
+    found = [
+        {"part": "everyday", "of": {"scenario": "io", "library": "rowlock"}, "jobs_per_s": 1},
+        {"part": "celery", "of": {"pool": "prefork", "work_ms": 0, "chains": False}, "runs": runs},
+        *({"part": "kinds", "of": {"kind": kind}, "rate": rate} for kind, rate in (("plain", 801), ("locked", 802))),
+        {"part": "steps", "of": {"library": "dbos"}, "step_cpu_ms": 901, "fan_out_cpu_ms": 902, "child_ms": 903},
+    ]
+    lines = (json.dumps(row | {"at": 0, "database": "postgresql"}) for row in found)
+    (tmp_path / "out.jsonl").write_text("\n".join(lines))
+    (tmp_path / "assets").mkdir()
+    (tmp_path / "is-it-for-me").mkdir()
+    page = Path(shutil.copy(ROOT / "docs/is-it-for-me/performance.md", tmp_path / "is-it-for-me"))
+    published = run_python("-m", "bench.everyday.report", tmp_path / "out.jsonl", tmp_path, folder=ROOT)
+    assert published.returncode == 0, published.stderr
+    assert all(f"| {cells} |" in page.read_text() for cells in ("601 | 701", "602 | 702", "801 | 802", "901", "903"))
 
 
 @pytest.mark.rest
