@@ -129,6 +129,29 @@ def test_a_pooler_gets_a_clean_session(database: Database, tmp_path: Path) -> No
         )
 
 
+@pytest.mark.databases("postgresql", reason="E3: the statements are counted in psycopg")
+def test_an_enqueue_is_one_statement_beside_a_second_url(database: Database, tmp_path: Path) -> None:  # contract: E3
+    site_with_tasks(tmp_path, database.url, settings=f"OPTIONS['URL'] = {database.url!r}\n").run(
+        """
+        from unittest import TestCase, mock
+        from django.db import transaction
+        from psycopg import Cursor
+        from rowlock.errors import WrongDatabase
+
+        tasks.plain.enqueue("SELECT 1")
+        with transaction.atomic():
+            with mock.patch.object(Cursor, "execute", autospec=True, side_effect=Cursor.execute) as execute:
+                tasks.plain.enqueue("SELECT 1")
+            assert execute.call_count == 1, execute.call_args_list
+            tasks.execute("SET LOCAL search_path TO nowhere")
+            with TestCase().assertRaises(WrongDatabase):
+                tasks.plain.enqueue("SELECT 1")
+            assert tasks.execute("SELECT count(*) FROM public.rowlock_job") == [2]
+        """,
+        migrate=True,
+    )
+
+
 def test_language_time_zone_and_tenant_do_not_reach_the_next_task(tmp_path: Path) -> None:  # contract: G2, R3
     look, [change] = SESSIONS["sqlite"]
     site_with_tasks(tmp_path, "sqlite:///site.db").run(
