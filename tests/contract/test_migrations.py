@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +17,7 @@ import sqlalchemy as sa
 
 from rowlock import App
 from rowlock.errors import NotMigrated, SchemaTooNew
-from rowlock.store import migrations
+from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.migrations.migration import (
@@ -207,8 +209,8 @@ def test_the_printed_ddl_yields_a_working_database(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # contract: S1
-    schema = {"schema": "Jobs"} if engine.name == "postgresql" else {}
-    settings = {"database": {"default": {"url": database.url, "auto_migrate": False, **schema}}}
+    tenant = {"schema": "Jobs"} if engine.name == "postgresql" else {}
+    settings = {"database": {"default": {"url": database.url, "auto_migrate": False, **tenant}}}
     (tmp_path / "printed.py").write_text(f"from rowlock import App\napp = App(settings={settings!r})\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, Migration("not for new ones", STEPS)))
@@ -226,3 +228,99 @@ def test_the_printed_ddl_yields_a_working_database(
     with app.worker_thread():
         assert ran.wait(BOUND)
     assert app.migrate() == {"default": []}
+
+
+def client(database: Database, script: str) -> subprocess.CompletedProcess[str]:
+    """Pipe a script into the database's own client, with its default options."""
+    url = database.parsed
+    if database.dialect == "sqlite":
+        command = ["sqlite3", str(url.database)]
+    elif database.dialect == "postgresql":
+        command = ["psql", "--no-psqlrc", database.url]
+    else:
+        options = {"user": url.username, "password": url.password, "host": url.host, "port": url.port}
+        options["socket"] = str(url.query.get("unix_socket", ""))
+        command = ["mysql", *(f"--{name}={value}" for name, value in options.items() if value), str(url.database)]
+    if not shutil.which(command[0]):
+        pytest.skip(f"{command[0]} isn't installed")
+    return subprocess.run(command, input=script, capture_output=True, text=True, timeout=BOUND, check=False)
+
+
+@pytest.mark.sql("postgresql", "mariadb", "mysql")
+def test_a_printed_upgrade_leaves_the_tables_as_migrate_does(
+    app_factory: Callable[..., App],
+    jobs: Any,
+    ping: Any,
+    database: Database,
+    engine: sa.Engine,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # contract: S1
+    tenant = "Jobs" if engine.name == "postgresql" else None
+    settings = {"database": {"default": {"url": database.url, **({"schema": tenant} if tenant else {})}}}
+    (tmp_path / "printed.py").write_text(f"from rowlock import App\napp = App(settings={settings!r})\n")
+    monkeypatch.chdir(tmp_path)
+    app, at = app_factory(jobs, migrate=False, settings=settings), f'"{tenant}".' if tenant else ""
+    released = migrations.MIGRATIONS
+    later = (
+        Migration("weights", [*STEPS[:3], AddColumn("rowlock_form", sa.Column("sent_at", sa.Integer))]),
+        Migration("cleanup", [Backfill(JOB, "priority = 7", "priority <> 7 AND job LIKE '%'"), *STEPS[3:]], True),
+    )
+
+    def install_old_tables() -> None:
+        monkeypatch.setattr(migrations, "MIGRATIONS", released)
+        run(engine, *(f"DROP TABLE IF EXISTS {at}{name}" for name in schema.metadata.tables))
+        app.migrate()
+        ping.enqueue_many([None] * 5)
+        run(
+            engine,
+            f"ALTER TABLE {at}rowlock_job ADD COLUMN legacy integer DEFAULT 100",
+            f"CREATE INDEX rowlock_job_legacy ON {at}rowlock_job (legacy)",
+            f"DROP TABLE {at}rowlock_form",
+            f"CREATE TABLE {at}rowlock_legacy (id integer)",
+        )
+        monkeypatch.setattr(migrations, "MIGRATIONS", (*released, *later))
+
+    def contents() -> list[object]:
+        found = sa.inspect(engine)
+        kinds = found.get_multi_columns, found.get_multi_indexes, found.get_multi_check_constraints
+        return [
+            *(re.sub(r" at 0x\w+", "", repr(sorted(kind(tenant).items()))) for kind in kinds),
+            run(engine, f"SELECT name, value FROM {at}rowlock_meta WHERE name <> 'installation' ORDER BY name"),
+            run(engine, f"SELECT id, priority FROM {at}rowlock_job ORDER BY id"),
+        ]
+
+    install_old_tables()
+    ping.enqueue()
+    app.migrate()
+    migrated = contents()
+
+    install_old_tables()
+    with commands(capsys, tmp_path) as cli:
+        before, script = contents(), cli("migrate", "printed:app", "--sql").out
+        assert contents() == before
+        ping.enqueue()  # the script doesn't know this job
+        assert client(database, script.replace("priority = 7", "typo = 7")).returncode
+        assert run(engine, f"SELECT weight + legacy - id FROM {at}rowlock_job") == [(200,)] * 6  # it has stopped there
+        rest = client(database, cli("migrate", "printed:app", "--sql").out)
+        assert rest.returncode == 0, rest.stderr
+        assert contents() == migrated
+        assert client(database, script).returncode
+        assert contents() == migrated
+        assert cli("migrate", "printed:app", "--check").code == 0
+        assert ";" not in cli("migrate", "printed:app", "--sql").out
+
+
+def test_the_ddl_is_printed_without_a_database(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1
+    monkeypatch.chdir(tmp_path)
+    with commands(capsys, tmp_path) as cli:
+        for name, url in {"away": "postgresql://127.0.0.1:1/shop", "unborn": f"sqlite:///{tmp_path}/shop.db"}.items():
+            (tmp_path / f"{name}.py").write_text(f"from rowlock import App\napp = App({url!r})\n")
+            printed = cli("migrate", f"{name}:app", "--sql")
+            assert (printed.code, printed.out.count("CREATE TABLE")) == (0, len(schema.metadata.tables))
+            assert printed.err or name == "unborn"

@@ -537,10 +537,20 @@ def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contra
         with suppress(sa.exc.DBAPIError):
             jobs.change(id_, **row_of(*each))
             accepted.add(each)
-    assert accepted == POSSIBLE
+    # "x" stands for a later release's value. Only what holds for every value is refused with it.
+    later = {
+        *itertools.product(states, ["x"], [None]),
+        *itertools.product(["pending"], ["x"], ["children", "compensation"]),
+        *itertools.product(["pending"], (*RUNNABLE, "running", "x"), ["x"]),
+    }
+    assert accepted == POSSIBLE | later
+    jobs.change(id_, **row_of("pending", "x" * 32, "x" * 32) | {"run_at": None})
     for each, wrong in [
         (("pending", "running", "compensation"), {"run_at": NOON}),
+        (("pending", None, "children"), {"run_at": NOON}),
+        (("pending", None, "debounce"), {"run_at": None}),
         (("pending", None, "children"), {"wait_key": ""}),
+        (("pending", None, "x"), {"wait_key": ""}),
         (("pending", None, None), {"wait_key": "held"}),
         (("pending", None, None), {"run_at": None}),
         (("pending", "outstanding", None), {"expires_at": LATER}),

@@ -200,6 +200,10 @@ class KillKit:
         """Start `rowlock run`, forked; `url` sends it through a proxy."""
         return self._add(["run", f"{self.name}:app", *arguments], url, fork=True)
 
+    def fork(self, *arguments: str) -> Worker:
+        """Start a command of Rowlock's, or the program whose path comes first, forked."""
+        return self._add(list(arguments), None, fork=True)
+
     def run(self, *arguments: str, url: str | None = None) -> Worker:
         """Start any command of Rowlock's in the folder of the application, by `python -m rowlock` as users do."""
         return self._add([sys.executable, "-m", "rowlock", *arguments], url, fork=False)

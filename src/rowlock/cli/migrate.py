@@ -31,7 +31,7 @@ NewId = Annotated[
         "--new-id", help="Assign a new id to a copy of a database, so that it isn't mistaken for the original."
     ),
 ]
-Sql = Annotated[bool, typer.Option("--sql", help="Print the SQL that creates the tables in an empty database.")]
+Sql = Annotated[bool, typer.Option("--sql", help="Change nothing. Print the SQL that creates or upgrades the tables.")]
 Only = Annotated[
     str | None, typer.Option("--database", "--schema", metavar="NAME", help="Only this database or listed schema.")
 ]
@@ -64,7 +64,6 @@ def migrate(
     """
     from rowlock.admin.deploy import deployment_problems
     from rowlock.admin.schema_failures import SchemaFailures
-    from rowlock.store import migrations
     from rowlock.store.connections.registry import pick
     from rowlock.store.driver_errors import where
 
@@ -77,7 +76,7 @@ def migrate(
         if (new_id or sql) and len(databases) > 1:
             raise CommandError(f"There are several databases. Pass --database with one of {', '.join(databases)}.")
         if sql:
-            typer.echo("\n\n".join(f"{statement};" for statement in migrations.script(*databases.values())))
+            typer.echo("\n\n".join(_script(*databases.values())))
             return
         for name, db in databases.items():
             with failures.of(db):
@@ -96,6 +95,19 @@ def migrate(
         output.line(f"accepted schedules: {', '.join(accepted) or 'none has changed'}")
     if check and any(done.values()):
         raise typer.Exit(1)
+
+
+def _script(db: Database) -> list[str]:
+    """Return the parts of the script that upgrades a database, or creates its tables."""
+    from rowlock.errors import DatabaseUnavailable
+    from rowlock.store import migrations
+
+    try:
+        upgrade = db.run(migrations.upgrade_script)
+    except DatabaseUnavailable as error:
+        output.note(f"warning: This SQL is for an empty database. To print an upgrade, Rowlock must connect. {error}")
+        upgrade = None
+    return upgrade or [f"{statement};" for statement in migrations.script(db)]
 
 
 def _check(loaded_app: App, db: Database) -> tuple[list[str], list[str]]:

@@ -50,7 +50,7 @@ class State(StrEnum):
 
 
 class Hold(StrEnum):
-    """Why no worker may claim a pending job."""
+    """Why no worker may claim a pending job. Before you add one, read "Change the tables" in contributing/tables.md."""
 
     DEBOUNCE = "debounce"
     """It is debounced, and no claim has ever been able to see it. It always has a row in `rowlock_debounce`."""
@@ -63,6 +63,8 @@ class Hold(StrEnum):
 
 
 DEBOUNCED = frozenset({Hold.DEBOUNCE, Hold.DEBOUNCE_AGAIN})
+KNOWN_HOLDS = frozenset({None, *Hold})
+"""A job with any other `hold` belongs to a newer Rowlock. This version changes it only to cancel it."""
 
 
 class Phase(StrEnum):

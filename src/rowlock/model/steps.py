@@ -43,6 +43,7 @@ inside_step: ContextVar[object] = ContextVar("rowlock_step", default=None)
 class Compensation(StrEnum):
     """How far a job is with its compensations. A job without any, and one that has succeeded, has None instead."""
 
+    # A new value needs a breaking migration. Older versions would run, sweep or replay such a job by the wrong rules.
     OUTSTANDING = "outstanding"
     """It has added some, and they haven't begun."""
     PAST_POINT = "past_point"

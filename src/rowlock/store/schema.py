@@ -49,29 +49,36 @@ job = Table(
     Column("limit_name", String(1024)),
     Column("wait_key", String(32), nullable=False, server_default=text("''")),
     Column("expires_at", Instant),
-    Column("hold", String(16)),
+    Column("hold", String(32)),
     Column("suspicion", Integer, nullable=False, server_default=text("0")),
     Column("checkpoint_at", Instant),
-    Column("compensation", String(16)),
+    Column("compensation", String(32)),
     Column("nonce", String(32)),
     info={
         "checks": {
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
             "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
             "rowlock_job_finished": "(finished_at IS NULL) = (state IN ('pending', 'running'))",
+            # Every hold, also one of a later release, keeps a pending job where no claim reads.
             "rowlock_job_hold": (
-                "(hold IS NULL AND wait_key <> 'held') OR (state = 'pending' AND wait_key = 'held'"
-                " AND (run_at IS NULL OR (coalesce(hold, '') IN ('debounce', 'debounce_again')"
-                " AND compensation IS NULL)))"
+                "(hold IS NULL AND wait_key <> 'held' AND run_at IS NOT NULL)"
+                " OR (hold IS NOT NULL AND state = 'pending' AND wait_key = 'held')"
             ),
-            "rowlock_job_due_time": "(run_at IS NULL) = (coalesce(hold, '') IN ('children', 'compensation'))",
+            # The others list what is refused, so that a later release can add a `hold` or a `compensation`. To change a
+            # constraint, SQLite would have to rebuild the table.
+            "rowlock_job_due_time": (
+                "hold IS NULL OR NOT ((hold IN ('children', 'compensation') AND run_at IS NOT NULL)"
+                " OR (hold IN ('debounce', 'debounce_again') AND (run_at IS NULL OR compensation IS NOT NULL)))"
+            ),
             "rowlock_job_compensating": (
-                "(coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead')"
+                "NOT ((hold = 'compensation' AND (compensation IS NULL"
+                " OR compensation IN ('outstanding', 'past_point', 'dropped')))"
+                " OR (compensation = 'running' AND state <> 'dead' AND (hold IS NULL OR hold = 'children')))"
             ),
             "rowlock_job_compensation": (
-                "compensation IS NULL OR (state <> 'succeeded' AND (compensation = 'dropped'"
-                " OR (compensation = 'done' AND state IN ('dead', 'cancelled'))"
-                f" OR ({IS_SAGA} AND state <> 'cancelled' AND expires_at IS NULL)))"
+                "compensation IS NULL OR NOT ((compensation = 'dropped' AND state = 'succeeded')"
+                " OR (compensation = 'done' AND NOT (state IN ('dead', 'cancelled')))"
+                f" OR ({IS_SAGA} AND (state IN ('succeeded', 'cancelled') OR expires_at IS NOT NULL)))"
             ),
         },
         "blobs": ("job", "fingerprint", "payload", "key", "queue", "headers", "error_class"),

@@ -16,7 +16,7 @@ from sqlalchemy import TextClause, column, text
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.settlement import ErrorCategory, Hold, State
 from rowlock.store.wakeups import NotifyThrottle
 
 
@@ -96,6 +96,8 @@ LIMITED = "limited"
 """The `wait_key` of a job that has a lock or a limit, and isn't on a wait list."""
 HELD = "held"
 """The `wait_key` that no claim reads. The column `hold` says why a job has it."""
+HOLD_IS_KNOWN = f"(hold IS NULL OR hold IN ({', '.join(repr(each.value) for each in Hold)}))"
+"""The condition that no newer Rowlock holds a job."""
 UNPARK = (
     f"hold = NULL, wait_key = CASE WHEN coalesce(lock_name, limit_name) IS NULL THEN '{READY}' ELSE '{LIMITED}' END"
 )

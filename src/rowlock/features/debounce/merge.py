@@ -18,7 +18,7 @@ from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settlement import DEBOUNCED, Hold, State
+from rowlock.model.settlement import DEBOUNCED, KNOWN_HOLDS, Hold, State
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.sql_context import SqlContext, database_now
@@ -214,6 +214,8 @@ def _by_job_and_key(rows: Sequence[tuple[Any, tuple[str, ...]]]) -> Iterable[lis
 
 def _can_take(job: Any, call: DebouncedCall) -> bool:
     """Return whether the call may overwrite this pending job. Otherwise the call becomes the job's successor."""
+    if job.hold not in KNOWN_HOLDS:
+        return False
     if job.claimed_at is not None or job.cancelled or batch_id(headers_of(job.headers)) is not None:
         return False
     # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.

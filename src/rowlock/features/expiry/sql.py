@@ -13,7 +13,7 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import MovedJob, uncached
+from rowlock.store.types import HOLD_IS_KNOWN, MovedJob, uncached
 from rowlock.store.utc_datetime import Instant
 
 PAGE = 200
@@ -54,7 +54,7 @@ def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> 
     dialect, params = db.dialect, {"now": db.dialect.to_db(now)}
     # Check again while locking: a job may have been claimed, or been given a later expiry time.
     jobs = dialect.select_jobs("id, job, queue, attempt", ids, "pending")
-    lock = f"{jobs} AND expires_at <= :now {dialect.skip_locked()}"
+    lock = f"{jobs} AND expires_at <= :now AND {HOLD_IS_KNOWN} {dialect.skip_locked()}"
     with db.transaction(conn):
         rows = fetch(conn, uncached(lock), params)
         transitions.EXPIRE.apply(conn, db, [row.id for row in rows])

@@ -30,7 +30,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import On, Operation, Step, atomically
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
-from rowlock.store.jobs.transitions import Transition, choose
+from rowlock.store.jobs.transitions import Transition, choose, unknown_hold
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
@@ -93,7 +93,7 @@ class Change(ABC):
 
     def why_not(self, row: Any) -> str | None:
         """Return why this job can't be changed, or None if it can."""
-        return None if choose(row, *self.transitions) else self.transitions[0].why_not(row)
+        return unknown_hold(row.hold) if choose(row, *self.transitions) else self.transitions[0].why_not(row)
 
     def refusals(self, conn: Connection, ids: Sequence[int]) -> Mapping[int, str]:
         """Return why some of these jobs can't be changed, for reasons that their rows don't show."""
@@ -325,7 +325,7 @@ def _check(conn: Connection, change: Change, id: int) -> None:
 
 
 def _columns(db: SqlContext) -> str:
-    facts = "payload = '' AS lacks_arguments, compensation"
+    facts = "payload = '' AS lacks_arguments, compensation, hold"
     return ", ".join([*(db.dialect.quoted(name) for name in _COLUMNS), facts])
 
 

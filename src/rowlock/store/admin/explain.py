@@ -26,6 +26,7 @@ from rowlock.store.dialects.claim_queries import IS_VERSION, startable
 from rowlock.store.jobs.capacity import Capacity, in_work
 from rowlock.store.jobs.known_jobs import last_announced
 from rowlock.store.jobs.rescue import end_of_exhausted
+from rowlock.store.jobs.transitions import unknown_hold
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import LIMITED, READY, JobVersion
 from rowlock.store.workers import HEARTBEAT_TIMEOUT, serving
@@ -61,6 +62,8 @@ class Reason(StrEnum):
     """The job is due, but no worker that can run it was seen recently."""
     NO_PROGRAM = "no_program"
     """The job is due, but this application doesn't declare the job with the stored signature."""
+    UNKNOWN_HOLD = "unknown_hold"
+    """A newer Rowlock holds the job, for a reason that this version doesn't know."""
     EXHAUSTED = "attempts_exhausted"
     """The job is pending with no attempts left. A worker will soon mark it as dead or blocked."""
     CANCEL_ASKED = "cancel_asked"
@@ -124,6 +127,8 @@ def _explain(
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:
         answer = _Answer(Reason.CANCEL_ASKED, [_cancel_clause(asked), "a worker cancels it within 5 s"], _cancel(asked))
+    elif why := unknown_hold(conn.scalar(select(schema.job.c.hold).where(schema.job.c.id == id))):
+        answer = _Answer(Reason.UNKNOWN_HOLD, [why], {})
     elif expired := _expired(record, now):
         answer = expired
     elif record.state is State.PENDING:

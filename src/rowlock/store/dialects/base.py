@@ -28,6 +28,7 @@ from rowlock.store.dialects.errors import ErrorsHooks
 from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.driver import direct
 from rowlock.store.types import (
+    HOLD_IS_KNOWN,
     LIMITED,
     READY,
     Candidate,
@@ -274,11 +275,11 @@ class Dialect(ABC):
 
     def exhausted(self) -> str:
         """Return the condition for pending jobs without attempts left, with an ORDER BY that selects their index."""
-        return "state = 'pending' AND attempt >= max_attempts ORDER BY attempt"
+        return f"state = 'pending' AND attempt >= max_attempts AND {HOLD_IS_KNOWN} ORDER BY attempt"
 
     def by_expiry(self) -> str:
         """Return the condition for pending jobs that can expire, with an ORDER BY that puts the earliest first."""
-        return f"{claim_queries.CAN_EXPIRE} ORDER BY expires_at"
+        return f"{claim_queries.CAN_EXPIRE} AND {HOLD_IS_KNOWN} ORDER BY expires_at"
 
     def as_text(self, value: str) -> ColumnElement[str]:
         """Return a string as a SQL expression that is safe in any session character set."""

@@ -25,6 +25,8 @@ class OnlineDdl:
 
     no_lock: ClassVar[str] = ""
     """The ALTER TABLE suffix that makes the statement fail instead of locking the table."""
+    script_start: ClassVar[tuple[str, ...]] = (".bail on", f".timeout {MAX_WAIT_S * 1000}")
+    """The first lines of a printed upgrade. They make the database's client stop at an error, and set its timeouts."""
 
     @contextmanager
     def session(self, conn: Connection, db: DialectContext) -> Generator[None]:
@@ -39,13 +41,13 @@ class OnlineDdl:
         if not db.in_transaction(conn):
             time.sleep(0.11)  # SQLite's busy handler polls up to 100 ms apart
 
-    def create_index(self, conn: Connection, statement: str) -> None:
-        """Run a CREATE INDEX."""
-        conn.exec_driver_sql(statement)
+    def create_index(self, statement: str) -> list[str]:
+        """Return the statements that run a CREATE INDEX."""
+        return [statement]
 
-    def drop_index(self, conn: Connection, prefix: str, table: str, name: str) -> None:
-        """Drop an index. `prefix` is its quoted schema and a dot, or empty."""
-        conn.exec_driver_sql(f"DROP INDEX {name}")
+    def drop_index(self, prefix: str, table: str, name: str) -> list[str]:
+        """Return the statements that drop an index. `prefix` is its quoted schema and a dot, or empty."""
+        return [f"DROP INDEX {name}"]
 
 
 class _ServerOnlineDdl(OnlineDdl):
@@ -89,18 +91,18 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
     settings = "SELECT set_config('lock_timeout', '100ms', false), set_config('statement_timeout', '0', false)"
     try_lock = "SELECT pg_try_advisory_lock(782210346, hashtext(coalesce(CAST(:schema AS text), current_schema())))"
     sleep = "SELECT pg_sleep(0.3)"
+    script_start = (r"\set ON_ERROR_STOP on", f"{settings};")
 
-    def create_index(self, conn: Connection, statement: str) -> None:
-        self._concurrently(conn, statement)
+    def create_index(self, statement: str) -> list[str]:
+        return self._concurrently(statement)
 
-    def drop_index(self, conn: Connection, prefix: str, table: str, name: str) -> None:
-        self._concurrently(conn, f"DROP INDEX {prefix}{name}")
+    def drop_index(self, prefix: str, table: str, name: str) -> list[str]:
+        return self._concurrently(f"DROP INDEX {prefix}{name}")
 
-    def _concurrently(self, conn: Connection, statement: str) -> None:
+    def _concurrently(self, statement: str) -> list[str]:
         # Concurrent index DDL waits for open transactions without blocking enqueues, so a long timeout is safe.
-        conn.exec_driver_sql(f"SET lock_timeout = '{MAX_WAIT_S}s'")
-        conn.exec_driver_sql(statement.replace(" INDEX ", " INDEX CONCURRENTLY ", 1))
-        conn.exec_driver_sql(self.settings)
+        concurrently = statement.replace(" INDEX ", " INDEX CONCURRENTLY ", 1)
+        return [f"SET lock_timeout = '{MAX_WAIT_S}s'", concurrently, self.settings]
 
 
 class MySQLOnlineDdl(_ServerOnlineDdl):
@@ -110,9 +112,10 @@ class MySQLOnlineDdl(_ServerOnlineDdl):
     settings = f"SET SESSION lock_wait_timeout = 1, SESSION wait_timeout = {SILENCE_S}"
     try_lock = "SELECT GET_LOCK(CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32)), 0)"
     sleep = "DO SLEEP(1)"
+    script_start = (f"{settings};",)
 
-    def create_index(self, conn: Connection, statement: str) -> None:
-        conn.exec_driver_sql(f"{statement} LOCK=NONE")
+    def create_index(self, statement: str) -> list[str]:
+        return [f"{statement} LOCK=NONE"]
 
-    def drop_index(self, conn: Connection, prefix: str, table: str, name: str) -> None:
-        conn.exec_driver_sql(f"ALTER TABLE {prefix}{table} DROP INDEX {name}, LOCK=NONE")
+    def drop_index(self, prefix: str, table: str, name: str) -> list[str]:
+        return [f"ALTER TABLE {prefix}{table} DROP INDEX {name}, LOCK=NONE"]

@@ -16,7 +16,7 @@ from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.settlement import KNOWN_HOLDS, ErrorCategory, State
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
@@ -168,8 +168,8 @@ def _block(
     conn: Connection, db: SqlContext, version: JobVersion, due: DueRange, category: ErrorCategory, limit: int
 ) -> list[MovedJob]:
     with db.transaction(conn):
-        oldest = f"SELECT id, queue, attempt {due.sql} LIMIT {limit} {db.dialect.skip_locked()}"
-        rows = fetch(conn, uncached(oldest), due.values)
+        oldest = f"SELECT id, queue, attempt, hold {due.sql} LIMIT {limit} {db.dialect.skip_locked()}"
+        rows = [row for row in fetch(conn, uncached(oldest), due.values) if row.hold in KNOWN_HOLDS]
         transitions.BLOCK.apply(conn, db, [row.id for row in rows], error_category=category.value)
     return [MovedJob(row.id, version.job, row.queue, row.attempt, State.BLOCKED, category) for row in rows]
 

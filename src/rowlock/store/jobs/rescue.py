@@ -9,7 +9,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.job_options import MAX_ATTEMPTS
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.settlement import KNOWN_HOLDS, ErrorCategory, State
 from rowlock.model.suspects import Suspicion, suspicion
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
@@ -88,6 +88,7 @@ def fail_exhausted(conn: Connection, db: SqlContext, limit: int = 200) -> list[M
     for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
+            rows = [row for row in rows if row.hold in KNOWN_HOLDS]
             invalid = [row for row in rows if end_of_exhausted(row.max_attempts) is State.BLOCKED]
             invalid = [row for row in invalid if transitions.BLOCK.allows(row)]
             dead = [row for row in rows if row not in invalid]
@@ -112,7 +113,7 @@ def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iter
 
 def _lock(conn: Connection, db: SqlContext, ids: list[int], condition: str) -> list[Any]:
     jobs = db.dialect.select_jobs(
-        f"id, job, queue, state, compensation, attempt, max_attempts, {RUNNING_TOKEN} AS token", ids
+        f"id, job, queue, state, hold, compensation, attempt, max_attempts, {RUNNING_TOKEN} AS token", ids
     )
     statement = uncached(f"{jobs} AND {condition} {db.dialect.skip_locked()}")
     return list(conn.execute(statement, db.now_params()).all())

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import ErrorCategory, Hold, State
+from rowlock.model.settlement import KNOWN_HOLDS, ErrorCategory, Hold, State
 from rowlock.model.steps import Compensation
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import HELD, UNPARK, one_of, uncached
+from rowlock.store.types import HELD, HOLD_IS_KNOWN, UNPARK, one_of, uncached
 
 PENDING, RUNNING, DEAD, CANCELLED = State.PENDING, State.RUNNING, State.DEAD, State.CANCELLED
 ACTIVE = (PENDING, RUNNING)
@@ -52,6 +52,13 @@ _REFUSALS: dict[str | None, str] = {
 }
 
 
+def unknown_hold(hold: str | None) -> str | None:
+    """Return for an operator why this version leaves a job with this hold alone, or None if it knows the hold."""
+    if hold in KNOWN_HOLDS:
+        return None
+    return f"a newer Rowlock holds it ({hold!r}), and this version can only cancel it"
+
+
 def held_for(hold: Hold) -> str:
     """Return the SET clause of a hold that no time ends."""
     return f"hold = '{hold}', wait_key = '{HELD}', run_at = NULL"
@@ -70,6 +77,8 @@ class Transition(NamedTuple):
     """A further condition in SQL, which can use `apply`'s `columns`. Only the database can check such a transition."""
     hold: Hold | None = None
     run_at: str = "coalesce(run_at, :now)"
+    any_hold: bool = False
+    """Whether this also ends the hold of a newer Rowlock. Only a cancel does."""
 
     def allows(self, job: Any) -> bool:
         """Return whether this applies to a job, given its `state` and `compensation`."""
@@ -86,7 +95,8 @@ class Transition(NamedTuple):
     def condition(self) -> str:
         """The SQL condition for the jobs that this applies to, apart from their state."""
         allowed = f"coalesce(compensation, '') {one_of([each or '' for each in self.compensation])}"
-        return f"{allowed} AND {self.only_if}" if self.only_if else allowed
+        hold = HOLD_IS_KNOWN if PENDING in self.sources and not self.any_hold else ""
+        return " AND ".join(filter(None, [allowed, hold, self.only_if]))
 
     def apply(self, conn: Connection, db: SqlContext, ids: Collection[int], /, **columns: object) -> int:
         """Change those of these locked jobs that this applies to, also in further `columns`. Return how many."""
@@ -159,13 +169,13 @@ CLOSE_BLOCKED_CHILD = Transition((State.BLOCKED,), (None,), CANCELLED, "compensa
 
 # --- operators ----------------------------------------------------------------------------------------------------
 
-CANCEL = Transition((PENDING,), _NO_SAGA, CANCELLED, _BY_CANCEL)
+CANCEL = Transition((PENDING,), _NO_SAGA, CANCELLED, _BY_CANCEL, any_hold=True)
 REQUEST_CANCEL = Transition((RUNNING,), (*_NO_SAGA, *_OUTSTANDING), None)  # only writes to `rowlock_cancel`
-APPLY_CANCEL = Transition((*ACTIVE, *DEAD_LETTERS), (None, Compensation.DROPPED), CANCELLED, _BY_CANCEL)
+APPLY_CANCEL = Transition((*ACTIVE, *DEAD_LETTERS), (None, Compensation.DROPPED), CANCELLED, _BY_CANCEL, any_hold=True)
 CANCEL_SAGA = Transition(
-    (*ACTIVE, *DEAD_LETTERS), _OUTSTANDING, PENDING, f"{_BEGIN}, {_BY_CANCEL}", hold=Hold.COMPENSATION
+    (*ACTIVE, *DEAD_LETTERS), _OUTSTANDING, PENDING, f"{_BEGIN}, {_BY_CANCEL}", hold=Hold.COMPENSATION, any_hold=True
 )
-FORCE_CANCEL = Transition((PENDING, *DEAD_LETTERS), SAGA, CANCELLED, f"{_DROP}, {_BY_CANCEL}")
+FORCE_CANCEL = Transition((PENDING, *DEAD_LETTERS), SAGA, CANCELLED, f"{_DROP}, {_BY_CANCEL}", any_hold=True)
 FORCE_REQUEST = Transition((RUNNING,), SAGA, None, _DROP)
 # The last error stays visible until the job finishes again.
 _AGAIN = f"{_FRESH}, error_category = CASE WHEN state = 'cancelled' THEN NULL ELSE error_category END"

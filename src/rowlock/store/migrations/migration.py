@@ -29,8 +29,14 @@ class SchemaChange(ABC):
     table: str
 
     @abstractmethod
-    def run(self, conn: Connection, db: SqlContext, position: int, /) -> int | None:
-        """Run the step, or its next chunk, from `position` (initially 0). Return the next position, or None if done."""
+    def statements(self, conn: Connection, db: SqlContext, there: set[str], /) -> list[str]:
+        """Return the SQL that is left to run, given the table's `parts`. Update `there` to what it leaves."""
+
+    def run(self, conn: Connection, db: SqlContext, _position: int, /) -> int | None:
+        """Run the step, or its next chunk, from a position (initially 0). Return the next position, or None if done."""
+        for statement in self.statements(conn, db, parts(conn, db, self.table)):
+            conn.exec_driver_sql(statement)
+        return None
 
 
 @dataclass(frozen=True)
@@ -88,9 +94,11 @@ class AddColumn(SchemaChange):
     column: Column[Any]
 
     @override
-    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
-        if not _has_column(conn, db, self.table, self.column.name):
-            _alter(conn, db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.column(self.column)}")
+    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
+        if self.column.name in there:
+            return []
+        there.add(self.column.name)
+        return [_alter(db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.column(self.column)}")]
 
 
 @dataclass
@@ -100,18 +108,21 @@ class DropColumn(SchemaChange):
     name: str
 
     @override
-    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
-        if _has_column(conn, db, self.table, self.name):
-            _alter(conn, db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")
+    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
+        if self.name not in there:
+            return []
+        there.remove(self.name)
+        return [_alter(db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")]
 
 
 @dataclass
 class DropTable(SchemaChange):
-    """Drops a table. New tables need no step: they are created from `schema.py`, after the migrations."""
+    """Drops a table. A new table needs a migration but no step: it is created from `schema.py`, after the steps."""
 
     @override
-    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
-        conn.exec_driver_sql(f"DROP TABLE {db.dialect.in_schema(db, self.table)}")
+    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
+        there.clear()
+        return [f"DROP TABLE {db.dialect.in_schema(db, self.table)}"]
 
 
 @dataclass
@@ -123,14 +134,26 @@ class Backfill(SchemaChange):
     batch_size: int = 1_000
 
     @override
+    def statements(self, conn: Connection, db: SqlContext, _there: set[str]) -> list[str]:
+        updates, position = list[str](), 0
+        while len(ids := self._page(conn, db, position)) == self.batch_size:
+            updates.append(self._update(db, f"BETWEEN {position + 1} AND {ids[-1]}"))
+            position = ids[-1]
+        return [*updates, self._update(db, f"> {position}")]  # also the rows that are added until the script runs
+
+    @override
     def run(self, conn: Connection, db: SqlContext, position: int) -> int | None:
-        table = db.dialect.in_schema(db, self.table)
-        page = f"SELECT id FROM {table} WHERE id > {position} ORDER BY id LIMIT {self.batch_size}"
-        ids: Sequence[int] = conn.exec_driver_sql(page).scalars().all()
-        if ids:
-            rows = f"id BETWEEN {ids[0]} AND {ids[-1]} AND ({self.where})"
-            conn.execute(text(f"UPDATE {table} SET {self.assignments} WHERE {rows}"))
+        if ids := self._page(conn, db, position):
+            conn.execute(text(self._update(db, f"BETWEEN {ids[0]} AND {ids[-1]}")))
         return ids[-1] if len(ids) == self.batch_size else None
+
+    def _page(self, conn: Connection, db: SqlContext, after: int) -> Sequence[int]:
+        table = db.dialect.in_schema(db, self.table)
+        page = f"SELECT id FROM {table} WHERE id > {after} ORDER BY id LIMIT {self.batch_size}"
+        return conn.exec_driver_sql(page).scalars().all()
+
+    def _update(self, db: SqlContext, ids: str) -> str:
+        return f"UPDATE {db.dialect.in_schema(db, self.table)} SET {self.assignments} WHERE id {ids} AND ({self.where})"
 
 
 @dataclass
@@ -144,11 +167,13 @@ class CreateIndex(SchemaChange):
         self.table = self.index.table
 
     @override
-    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
+    def statements(self, conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
         # An interrupted build on PostgreSQL leaves an invalid index with this name.
-        DropIndex(self.index.table, self.index.name).run(conn, db, 0)
-        if db.dialect.catalog.definitions.shape(self.index)[0]:
-            db.dialect.catalog.online_ddl.create_index(conn, db.dialect.catalog.definitions.index(self.index))
+        drop, catalog = DropIndex(self.table, self.index.name).statements(conn, db, there), db.dialect.catalog
+        if not catalog.definitions.shape(self.index)[0]:
+            return drop
+        there.add(self.index.name)
+        return drop + catalog.online_ddl.create_index(catalog.definitions.index(self.index))
 
 
 @dataclass
@@ -158,16 +183,21 @@ class DropIndex(SchemaChange):
     name: str
 
     @override
-    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
-        if any(index["name"] == self.name for index in inspect(conn).get_indexes(self.table, db.schema)):
-            db.dialect.catalog.online_ddl.drop_index(conn, db.dialect.in_schema(db, ""), self.table, self.name)
+    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
+        if self.name not in there:
+            return []
+        there.remove(self.name)
+        return db.dialect.catalog.online_ddl.drop_index(db.dialect.in_schema(db, ""), self.table, self.name)
 
 
-def _has_column(conn: Connection, db: SqlContext, table: str, name: str) -> bool:
-    return any(column["name"] == name for column in inspect(conn).get_columns(table, db.schema))
+def parts(conn: Connection, db: SqlContext, table: str) -> set[str]:
+    """Return the names of a table and of its columns, indexes and constraints, or nothing if it doesn't exist."""
+    if not db.dialect.catalog.has_table(conn, db, table):
+        return set()
+    inspector = inspect(conn)
+    kinds = inspector.get_columns, inspector.get_indexes, inspector.get_check_constraints
+    return {table, *(str(each["name"]) for kind in kinds for each in kind(table, db.schema))}
 
 
-def _alter(conn: Connection, db: SqlContext, table: str, change: str) -> None:
-    conn.exec_driver_sql(
-        f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.catalog.online_ddl.no_lock}"
-    )
+def _alter(db: SqlContext, table: str, change: str) -> str:
+    return f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.catalog.online_ddl.no_lock}"

@@ -53,7 +53,7 @@ SELECT IF(t.priority = (SELECT MAX(t.priority) FROM rowlock_job t WHERE {pending
 
 
 def _claimable(now: str) -> str:
-    return f"t.state = 'pending' AND t.run_at <= {now} AND {startable(now)}"
+    return f"t.state = 'pending' AND t.hold IS NULL AND t.run_at <= {now} AND {startable(now)}"
 
 
 def _claimed_columns(now: str) -> str:

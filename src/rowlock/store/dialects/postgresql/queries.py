@@ -76,6 +76,7 @@ def take(now: str, end: Ending | None = None) -> str:
 WITH locked AS MATERIALIZED (
   SELECT t.id FROM rowlock_job t
    WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'pending' AND t.run_at <= {now} AND {runnable(now)}
+     AND t.hold IS NULL
    ORDER BY t.priority, t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED)
 {(end or _start)("SELECT id FROM locked", now)}"""
 

@@ -44,7 +44,7 @@ UPDATE rowlock_job AS t NOT INDEXED
        lease_expires_at = rowlock_plus_ms(:rl_now, max({LEASE_MS}, {covering_ms})),
        claimed_by = :claimed_by, claimed_at = :rl_now
  WHERE id IN ({", ".join(f":id{n}" for n in range(room))}) AND state = 'pending' AND run_at <= :rl_now
-   AND {runnable(":rl_now")}
+   AND {runnable(":rl_now")} AND hold IS NULL
 RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
           max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token, suspicion,
           CAST(checkpoint_at AS BLOB) AS checkpoint_at,

@@ -1,0 +1,100 @@
+"""A job with the `hold` of a newer Rowlock is left alone, unless somebody cancels it (S1)."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rowlock import App, State
+from rowlock.errors import InvalidState
+from rowlock.features.expiry.sql import cancel_expired
+from rowlock.features.steps.waking import make_due
+from rowlock.store.jobs.known_jobs import block_unknown
+from rowlock.types import Reason
+from support.jobtable import JobTable
+from support.visitor import Visitor, by_name
+
+pytestmark = [pytest.mark.sql, pytest.mark.rest]
+
+HELD = {"hold": "approval", "wait_key": "held"}
+HOUR = timedelta(hours=1)
+
+
+def held_jobs(table: JobTable) -> list[int]:
+    """Add held jobs that would otherwise be claimed, blocked, woken, expired, exhausted or invalid."""
+    now = table.now()
+    kinds: list[dict[str, Any]] = [
+        {},
+        {"run_at": None},
+        {"run_at": now + HOUR},
+        {"expires_at": now - HOUR},
+        {"attempt": 5},
+        {"max_attempts": 0},
+        {"lock_name": "a"},
+        {"compensation": "outstanding"},
+    ]
+    return [id for kind in kinds for id in table.add(**HELD, **kind)]
+
+
+def test_a_worker_leaves_it_alone(table: JobTable) -> None:  # contract: S1
+    ids = held_jobs(table)
+    before = table.rows(ids)
+    [expired], [exhausted] = table.add(expires_at=table.now() - HOUR), table.add(attempt=5)
+    page = table.db.run(cancel_expired)
+    assert ([each.id for each in page.cancelled], page.locked) == ([expired], 0)
+    assert [each.id for each in table.fail_exhausted(limit=1)] == [exhausted]
+    assert (table.claim(10), table.peek().due) == ([], False)
+    [unknown] = table.add()
+    assert [each.id for each in table.db.run(block_unknown, (), 0)] == [unknown]
+    table.db.run(make_due, dict.fromkeys(ids, "default"))
+    assert table.rows(ids) == before
+
+
+def test_a_claim_skips_a_job_that_was_held_after_it_was_chosen(table: JobTable) -> None:  # contract: S1
+    ids, source = table.add(2), table.source()
+    [first] = table.claim()  # stores the worker's versions
+    ids = [id for id in [*ids, *table.add()] if id != first.id]
+    table.change(ids[0], **HELD)
+    chosen: Any = [SimpleNamespace(id=id, job="a", fingerprint=first.fingerprint) for id in ids]
+
+    def take(conn: Any, db: Any) -> list[int]:
+        with db.transaction(conn):
+            return [each.id for each in db.dialect.take(conn, db, source, chosen, 2)]
+
+    assert table.db.run(take) == ids[1:]
+
+
+def test_an_operator_can_only_cancel_it(app: App, table: JobTable) -> None:  # contract: S1
+    ids, visitor = held_jobs(table), Visitor(app.dashboard(authorize=by_name))
+    before = table.rows(ids)
+    for id in ids:
+        assert app.jobs.explain(id).reason is Reason.UNKNOWN_HOLD
+        assert "approval" in visitor.text(f"/jobs/{id}")
+        for change in (app.jobs.run_now, app.jobs.replay, app.jobs.purge, lambda id: app.jobs.update(id, priority=1)):
+            with pytest.raises(InvalidState):
+                change(id)
+    assert app.jobs.run_now(queue="default").count == 0
+    assert len(app.jobs.list().items) == len(ids)
+    app.status()
+    for page in ("/", "/jobs", "/queues"):
+        visitor.text(page)
+    assert table.rows(ids) == before
+    assert [app.jobs.cancel(id) for id in ids] == [*[State.CANCELLED] * (len(ids) - 1), State.PENDING]
+    assert [row.hold for row in table.rows(ids)] == [*[None] * (len(ids) - 1), "compensation"]
+
+
+def test_it_keeps_its_key_and_its_arguments(app: App, ping: Any, table: JobTable) -> None:  # contract: S1
+    id = ping.using(key="k").enqueue().id
+    table.change(id, **HELD)
+    before = table.rows()
+    assert ping.using(key="k").enqueue().id == id
+    ping.using(key="k", debounce="1ms").enqueue()
+    app.run(burst=True)
+    assert table.rows() == before
+    assert app.databases["default"].run(lambda conn, _: conn.exec_driver_sql(SUCCESSORS).scalars().all()) == [id]
+
+
+SUCCESSORS = "SELECT waits_for FROM rowlock_debounce WHERE status = 'successor'"
