@@ -309,7 +309,7 @@ def test_a_printed_upgrade_leaves_the_tables_as_migrate_does(
         assert contents() == migrated
         assert client(database, script).returncode
         assert contents() == migrated
-        assert cli("migrate", "printed:app", "--check").code == 0
+        assert app.databases["default"].run(migrations.check) == []
         assert ";" not in cli("migrate", "printed:app", "--sql").out
 
 

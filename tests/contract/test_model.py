@@ -537,11 +537,11 @@ def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contra
         with suppress(sa.exc.DBAPIError):
             jobs.change(id_, **row_of(*each))
             accepted.add(each)
-    # "x" stands for a later release's value. Only what holds for every value is refused with it.
+    # "x" stands for a later release's value. It passes, unless it breaks a rule of the row's other values.
     later = {
         *itertools.product(states, ["x"], [None]),
-        *itertools.product(["pending"], ["x"], ["children", "compensation"]),
-        *itertools.product(["pending"], (*RUNNABLE, "running", "x"), ["x"]),
+        *itertools.product(["pending"], ["x"], ["children"]),
+        *itertools.product(["pending"], (*RUNNABLE, "x"), ["x"]),
     }
     assert accepted == POSSIBLE | later
     jobs.change(id_, **row_of("pending", "x" * 32, "x" * 32) | {"run_at": None})

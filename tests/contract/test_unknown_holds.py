@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -73,13 +74,13 @@ def test_an_operator_can_only_cancel_it(app: App, table: JobTable) -> None:  # c
     for id in ids:
         assert app.jobs.explain(id).reason is Reason.UNKNOWN_HOLD
         assert "approval" in visitor.text(f"/jobs/{id}")
-        for change in (app.jobs.run_now, app.jobs.replay, app.jobs.purge, lambda id: app.jobs.update(id, priority=1)):
+        for change in (app.jobs.run_now, app.jobs.replay, app.jobs.purge, partial(app.jobs.update, priority=1)):
             with pytest.raises(InvalidState):
                 change(id)
     assert app.jobs.run_now(queue="default").count == 0
     assert len(app.jobs.list().items) == len(ids)
     app.status()
-    for page in ("/", "/jobs", "/queues"):
+    for page in ("/", "/jobs", "/jobs?state=waiting", "/jobs?state=due", "/queues"):
         visitor.text(page)
     assert table.rows(ids) == before
     assert [app.jobs.cancel(id) for id in ids] == [*[State.CANCELLED] * (len(ids) - 1), State.PENDING]
@@ -92,9 +93,6 @@ def test_it_keeps_its_key_and_its_arguments(app: App, ping: Any, table: JobTable
     before = table.rows()
     assert ping.using(key="k").enqueue().id == id
     ping.using(key="k", debounce="1ms").enqueue()
-    app.run(burst=True)
+    assert app.run_burst()
     assert table.rows() == before
-    assert app.databases["default"].run(lambda conn, _: conn.exec_driver_sql(SUCCESSORS).scalars().all()) == [id]
-
-
-SUCCESSORS = "SELECT waits_for FROM rowlock_debounce WHERE status = 'successor'"
+    assert app.jobs.explain(id).facts["successor"]

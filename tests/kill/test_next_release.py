@@ -10,7 +10,7 @@ import pytest
 
 from support.databases import Database
 from support.django_site import Site
-from support.kill import KillKit, Worker
+from support.kill import KillKit, Worker, only_in_workers
 from support.waiting import BOUND, wait_until
 from upgrade import next_release
 
@@ -26,6 +26,7 @@ if IS_NEW:
     next_release.install(breaking=os.environ["RELEASE"] == "breaking")
 """
 PROGRAM = f"""{INSTALL}
+{only_in_workers("from rowlock.worker.maintenance import heartbeat; heartbeat.PAUSE_S = 0.3")}
 @jobs.job(name="work", max_attempts=3, timeout=30, dedupe_for="1h")
 async def work(ctx: Context) -> None:
     note("ran", ctx)

@@ -59,25 +59,20 @@ job = Table(
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
             "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
             "rowlock_job_finished": "(finished_at IS NULL) = (state IN ('pending', 'running'))",
-            # Every hold, also one of a later release, keeps a pending job where no claim reads.
+            # Each value of `hold` and `compensation` has its rules, and a later release's values have none. To change a
+            # constraint, SQLite would have to rebuild the table. But every hold keeps a job where no claim reads.
             "rowlock_job_hold": (
                 "(hold IS NULL AND wait_key <> 'held' AND run_at IS NOT NULL)"
-                " OR (hold IS NOT NULL AND state = 'pending' AND wait_key = 'held')"
-            ),
-            # The others list what is refused, so that a later release can add a `hold` or a `compensation`. To change a
-            # constraint, SQLite would have to rebuild the table.
-            "rowlock_job_due_time": (
-                "hold IS NULL OR NOT ((hold IN ('children', 'compensation') AND run_at IS NOT NULL)"
-                " OR (hold IN ('debounce', 'debounce_again') AND (run_at IS NULL OR compensation IS NOT NULL)))"
+                " OR (hold IS NOT NULL AND state = 'pending' AND wait_key = 'held'"
+                " AND (run_at IS NULL OR hold NOT IN ('children', 'compensation'))"
+                " AND (hold NOT IN ('debounce', 'debounce_again') OR (run_at IS NOT NULL AND compensation IS NULL)))"
             ),
             "rowlock_job_compensating": (
-                "NOT ((hold = 'compensation' AND (compensation IS NULL"
-                " OR compensation IN ('outstanding', 'past_point', 'dropped')))"
-                " OR (compensation = 'running' AND state <> 'dead' AND (hold IS NULL OR hold = 'children')))"
+                "(coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead')"
             ),
             "rowlock_job_compensation": (
                 "compensation IS NULL OR NOT ((compensation = 'dropped' AND state = 'succeeded')"
-                " OR (compensation = 'done' AND NOT (state IN ('dead', 'cancelled')))"
+                " OR (compensation = 'done' AND state NOT IN ('dead', 'cancelled'))"
                 f" OR ({IS_SAGA} AND (state IN ('succeeded', 'cancelled') OR expires_at IS NOT NULL)))"
             ),
         },

@@ -342,4 +342,6 @@ def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values["state"] = State(values["state"])
     if values["state"] is State.PENDING and row.compensation == Compensation.RUNNING:
         wait = wait if wait and wait.startswith("compensation") else "its compensations"
+    elif row.run_at is None:  # under a newer Rowlock's hold, no step says what it waits for
+        wait = wait or "the end of its hold"
     return JobRecord(**values, error_location=location, waits_for=wait)

@@ -127,8 +127,8 @@ class PostgreSQLDdl(Ddl):
 
     def _condition(self, check: str) -> str:
         """Write `state IN ('dead', 'blocked')` with one constant: `state = ANY ('{dead, blocked}')`."""
-        words = r"(?<!NOT) IN \(('\w+'(?:, '\w+')*)\)"
-        return re.sub(words, lambda found: " = ANY ('{" + found[1].replace("'", "") + "}')", check)
+        words, operators = r" (NOT IN|IN) \(('\w+'(?:, '\w+')*)\)", {"IN": "= ANY", "NOT IN": "<> ALL"}
+        return re.sub(words, lambda found: f" {operators[found[1]]} ('{{" + found[2].replace("'", "") + "}')", check)
 
     def _string(self, kind: Any) -> str:
         return "text" if isinstance(kind, Text) else 'text COLLATE "C"'

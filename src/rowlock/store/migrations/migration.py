@@ -117,7 +117,7 @@ class DropColumn(SchemaChange):
 
 @dataclass
 class DropTable(SchemaChange):
-    """Drops a table. A new table needs a migration but no step: it is created from `schema.py`, after the steps."""
+    """Drops a table. A new table needs a migration, but no step: it is created from `schema.py`, after the steps."""
 
     @override
     def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
