@@ -71,9 +71,10 @@ job = Table(
                 "(coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead')"
             ),
             "rowlock_job_compensation": (
-                "compensation IS NULL OR NOT ((compensation = 'dropped' AND state = 'succeeded')"
-                " OR (compensation = 'done' AND state NOT IN ('dead', 'cancelled'))"
-                f" OR ({IS_SAGA} AND (state IN ('succeeded', 'cancelled') OR expires_at IS NOT NULL)))"
+                "compensation IS NULL OR ((compensation <> 'dropped' OR state <> 'succeeded')"
+                " AND (compensation <> 'done' OR state IN ('dead', 'cancelled'))"
+                " AND (compensation NOT IN ('outstanding', 'past_point', 'running')"
+                " OR (state NOT IN ('succeeded', 'cancelled') AND expires_at IS NULL)))"
             ),
         },
         "blobs": ("job", "fingerprint", "payload", "key", "queue", "headers", "error_class"),
