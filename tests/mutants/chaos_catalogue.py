@@ -432,7 +432,7 @@ BUGS += [
         Change(
             f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up or s.abandoned]", "if s.state is State.DEAD]"
         ),
-        Change(f"{STORE}/schema.py", " AND state <> 'cancelled'", ""),
+        Change(f"{STORE}/schema.py", "state NOT IN ('succeeded', 'cancelled')", "state <> 'succeeded'"),
     ),
     bug(
         "saga: compensations don't wait for the children",
