@@ -99,12 +99,12 @@ def migrate(
 
 def _script(db: Database) -> list[str]:
     """Return the parts of the script that upgrades a database, or creates its tables."""
-    from rowlock.errors import DatabaseUnavailable
+    from rowlock.errors import DatabaseUnavailable, LoginRefused, MissingDriver
     from rowlock.store import migrations
 
     try:
         upgrade = db.run(migrations.upgrade_script)
-    except DatabaseUnavailable as error:
+    except (DatabaseUnavailable, LoginRefused, MissingDriver) as error:
         output.note(f"warning: This SQL is for an empty database. To print an upgrade, Rowlock must connect. {error}")
         upgrade = None
     return upgrade or [f"{statement};" for statement in migrations.script(db)]
