@@ -49,10 +49,10 @@ job = Table(
     Column("limit_name", String(1024)),
     Column("wait_key", String(32), nullable=False, server_default=text("''")),
     Column("expires_at", Instant),
-    Column("hold", String(16)),
+    Column("hold", String(32)),
     Column("suspicion", Integer, nullable=False, server_default=text("0")),
     Column("checkpoint_at", Instant),
-    Column("compensation", String(16)),
+    Column("compensation", String(32)),
     Column("nonce", String(32)),
     Column("batch_id", BigInteger),  # the batch of its enqueue; through its key, it can be a member of others
     Column("run_number", Integer),  # NULL in the first run
@@ -62,19 +62,22 @@ job = Table(
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
             "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
             "rowlock_job_finished": "(finished_at IS NULL) = (state IN ('pending', 'running'))",
+            # Each value of `hold` and `compensation` has its rules, and a later release's values have none. To change a
+            # constraint, SQLite would have to rebuild the table. But every hold keeps a job where no claim reads.
             "rowlock_job_hold": (
-                "(hold IS NULL AND wait_key <> 'held') OR (state = 'pending' AND wait_key = 'held'"
-                " AND (run_at IS NULL OR (coalesce(hold, '') IN ('debounce', 'debounce_again')"
-                " AND compensation IS NULL)))"
+                "(hold IS NULL AND wait_key <> 'held' AND run_at IS NOT NULL)"
+                " OR (hold IS NOT NULL AND state = 'pending' AND wait_key = 'held'"
+                " AND (run_at IS NULL OR hold NOT IN ('children', 'compensation'))"
+                " AND (hold NOT IN ('debounce', 'debounce_again') OR (run_at IS NOT NULL AND compensation IS NULL)))"
             ),
-            "rowlock_job_due_time": "(run_at IS NULL) = (coalesce(hold, '') IN ('children', 'compensation'))",
             "rowlock_job_compensating": (
                 "(coalesce(hold, '') = 'compensation') = (coalesce(compensation, '') = 'running' AND state <> 'dead')"
             ),
             "rowlock_job_compensation": (
-                "compensation IS NULL OR (state <> 'succeeded' AND (compensation = 'dropped'"
-                " OR (compensation = 'done' AND state IN ('dead', 'cancelled'))"
-                f" OR ({IS_SAGA} AND state <> 'cancelled' AND expires_at IS NULL)))"
+                "compensation IS NULL OR ((compensation <> 'dropped' OR state <> 'succeeded')"
+                " AND (compensation <> 'done' OR state IN ('dead', 'cancelled'))"
+                " AND (compensation NOT IN ('outstanding', 'past_point', 'running')"
+                " OR (state NOT IN ('succeeded', 'cancelled') AND expires_at IS NULL)))"
             ),
         },
         "blobs": ("job", "fingerprint", "payload", "key", "queue", "headers", "error_class"),
