@@ -112,7 +112,7 @@ class MySQLOnlineDdl(_ServerOnlineDdl):
     settings = f"SET SESSION lock_wait_timeout = 1, SESSION wait_timeout = {SILENCE_S}"
     try_lock = "SELECT GET_LOCK(CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32)), 0)"
     sleep = "DO SLEEP(1)"
-    script_start = (f"{settings};",)
+    script_start = ("SET NAMES utf8mb4;", f"{settings};")  # MySQL stores the character set in each constraint
 
     def create_index(self, statement: str) -> list[str]:
         return [f"{statement} LOCK=NONE"]
