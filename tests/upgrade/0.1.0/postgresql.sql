@@ -470,8 +470,13 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at) WHERE waiting_since IS NOT NULL;
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) OVERRIDING SYSTEM VALUE VALUES
+<<<<<<< HEAD
 (1, 2, 1, '056eccd5377b3f8e5b72f8402', 'host:29518-da2de02d', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
 (2, 3, 1, 'd4420c9267cc963ebe644c523', 'host:29518-da2de02d', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+=======
+(1, 2, 1, '34683a55de66bb52ae7debe52', 'host:24084-a57d44f2', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, '1f5028829b5255bdcbb74dea3', 'host:24084-a57d44f2', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+>>>>>>> upgrade
 
 INSERT INTO rowlock_audit (id, at, action, detail, count, actor) OVERRIDING SYSTEM VALUE VALUES
 (1, '2026-01-01 12:00:00+00:00', 'cancel', '{"id":10}', 1, NULL);
@@ -485,6 +490,7 @@ INSERT INTO rowlock_batch_job (batch_id, job_id, outcome, added_by_id) OVERRIDIN
 (1, 9, NULL, NULL),
 (2, 11, NULL, NULL);
 
+<<<<<<< HEAD
 INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for_id, created_at, check_at) OVERRIDING SYSTEM VALUE VALUES
 (2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '3910610265f86ecf743dfaec870ec628', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:05:00+00:00');
 
@@ -505,6 +511,28 @@ INSERT INTO rowlock_job (id, job, fingerprint, payload, key, queue, priority, st
 (14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00+00:00', NULL, 0, NULL, NULL, 'e90de83067e10aa8075d05ef00000000', NULL, NULL, NULL),
 (15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '8389c9867fe4464ed6729d6000000000', NULL, NULL, NULL),
 (16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '7c5f4c1dec0653bb7aeb064b00000000', NULL, NULL, NULL);
+=======
+INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) OVERRIDING SYSTEM VALUE VALUES
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '5342e06555d77ee48cab0d6762ab50b8', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:05:00+00:00');
+
+INSERT INTO rowlock_job (id, job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) OVERRIDING SYSTEM VALUE VALUES
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00+00:00', 1, 3, 30000, NULL, 'c208ebbf5e5e0c365a2c61ba1', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'a4ec45673d0881342fab18f100000000'),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00+00:00', 1, 1, 30000, NULL, '34683a55de66bb52ae7debe52', NULL, 'host:24084-a57d44f2', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '52d98fb61c88945ff03acbee00000000'),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00+00:00', 1, 3, 30000, NULL, '1f5028829b5255bdcbb74dea3', NULL, 'host:24084-a57d44f2', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '81fee1a564e33f99dd49d9e600000000'),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00+00:00', 0, 3, 30000, NULL, '0f41e5441a0e644773b5f6d24', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00+00:00', NULL, '34378e4a8a8442bb9285855700000000'),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '9d583a2e23ee095ce038117e5', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00+00:00', NULL, 'b0bfe12f7e3436e1bfefac8e00000000'),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00+00:00', 0, 3, 30000, NULL, 'b82a97f4b75500df3c01bb536', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00+00:00', NULL, '91ad6353095b14cf6733e76a00000000'),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00+00:00', 0, 3, 30000, NULL, '1a7fff67f6a9afea027ae3f47', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00+00:00', NULL, '19d47e5204e150a6b0cde75600000000'),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00+00:00', 1, 3, 30000, '{"rowlock-batch":"1"}', 'bc09ff31435540688257a2178', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'e9f329ab3baeaa0a6d5f662d00000000'),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00+00:00', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '7895c7e0c861b73fd03ff24600000000'),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '4d41065e063603a445381c94a', NULL, 'host:24084-a57d44f2', 'cancelled', NULL, NULL, '2026-01-01 12:00:00+00:00', '2026-01-01 12:00:00+00:00', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00+00:00', 'running', '4cf7c82faecf9b6fde0b88a100000000'),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00+00:00', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '9c86e3e6d2bf3d071d15522600000000'),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '2bc1f3269423f3c44e5103b200000000'),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '6df7632e6dab8455e79476a000000000'),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00+00:00', NULL, 0, NULL, NULL, '9b126ad9c74739c70f43ab1a00000000'),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, 'f9c2df224536df13fa40f0e400000000'),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00+00:00', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00+00:00', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '8b1030caa47f8b6559cea61f00000000');
+>>>>>>> upgrade
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) OVERRIDING SYSTEM VALUE VALUES
 ('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00+00:00'),
@@ -520,7 +548,11 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) OVERRIDING SYSTEM VALUE VALUES
+<<<<<<< HEAD
 ('installation', '7bf5b4a6d9c4417c9d4c7b77d3762c29'),
+=======
+('installation', 'a1ca5d452e7241b5bcb31d235eece072'),
+>>>>>>> upgrade
 ('migration:initial', 'done');
 
 INSERT INTO rowlock_payload_schema (fingerprint, definition) OVERRIDING SYSTEM VALUE VALUES

@@ -441,8 +441,13 @@ CREATE INDEX rowlock_wait_list_opens ON rowlock_wait_list (queue, opens_at);
 CREATE INDEX rowlock_wait_list_reserved ON rowlock_wait_list (opens_at) WHERE waiting_since IS NOT NULL;
 
 INSERT INTO rowlock_attempt (id, job_id, attempt, token, worker, started_at, ended_at, outcome, error_category, error_class, error_location, error_text, run_ended_at) VALUES
+<<<<<<< HEAD
 (1, 2, 1, '7ef62a2db62a8c97187d8ec42', 'host:29518-da2de02d', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
 (2, 3, 1, 'a7d4e03591f87304968266573', 'host:29518-da2de02d', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+=======
+(1, 2, 1, '42c6bb83ae191d5c8e68d10e2', 'host:24084-a57d44f2', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ValueError', 'upgrade/program.py:46 doomed', NULL, NULL),
+(2, 3, 1, '2c6c057346b27b18690764e03', 'host:24084-a57d44f2', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 'failed', 'failed', 'ConnectionError', 'upgrade/program.py:40 flaky', NULL, NULL);
+>>>>>>> upgrade
 
 INSERT INTO rowlock_audit (id, at, action, detail, count, actor) VALUES
 (1, '2026-01-01 12:00:00.000000', 'cancel', '{"id":10}', 1, NULL);
@@ -456,6 +461,7 @@ INSERT INTO rowlock_batch_job (batch_id, job_id, outcome, added_by_id) VALUES
 (1, 9, NULL, NULL),
 (2, 11, NULL, NULL);
 
+<<<<<<< HEAD
 INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for_id, created_at, check_at) VALUES
 (2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', 'b1a472fd246e391beaab68827d75919f', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:05:00.000000');
 
@@ -476,6 +482,28 @@ INSERT INTO rowlock_job (id, job, fingerprint, payload, "key", queue, priority, 
 (14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00.000000', NULL, 0, NULL, NULL, '1ae6a98e36d713adbde96cfb00000000', NULL, NULL, NULL),
 (15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '3399749e2a5f7fc99ace59fb00000000', NULL, NULL, NULL),
 (16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '138e0cb7fb389a8515d422ab00000000', NULL, NULL, NULL);
+=======
+INSERT INTO rowlock_debounce (id, key_hash, job_names, status, nonce, request, job_id, waits_for, created_at, check_at) VALUES
+(2, '315a1049195c8171db8d8c16b714d39da452d22d1955da72ebdb9cb567e1b077', '["note"]', 'applied', '50144121f3eff82f8ee3b80cf6deeb9c', '{"name": "note", "names": ["note"], "max_attempts": 3, "timeout_ms": 30000, "dedupe_ms": 0, "key": "edit", "request": {"payload": "{\"text\":\"edit 2\"}", "fingerprint": "1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba", "key": "edit", "run_at": null, "delay_ms": 300000, "priority": 100, "queue": "default", "headers": null, "batch": null, "lock": null, "limit": null, "timeout_ms": null, "expires": null, "debounce_ms": 300000, "debounce_max_ms": null, "has_new_key": false}, "enqueued_at": "2026-01-01T12:00:00Z"}', 15, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:05:00.000000');
+
+INSERT INTO rowlock_job (id, job, fingerprint, payload, "key", queue, priority, state, run_at, attempt, max_attempts, timeout_ms, headers, token, lease_expires_at, claimed_by, error_category, error_class, error_summary, created_at, claimed_at, finished_at, handed_back, lock_name, limit_name, wait_key, expires_at, hold, suspicion, checkpoint_at, compensation, nonce) VALUES
+(1, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"finished"}', 'finished', 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, NULL, 'f389849cbad72d5bac064e471', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '40580b503589059b3c79c0d600000000'),
+(2, 'doomed', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'dead', '2026-01-01 12:00:00.000000', 1, 1, 30000, NULL, '42c6bb83ae191d5c8e68d10e2', NULL, 'host:24084-a57d44f2', 'failed', 'ValueError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'c31ac673fc34a11b7da45e5b00000000'),
+(3, 'flaky', '90904f38d9d1c28fbd7c354747f52767fd2d570106d59461f7aeaf49f7d6a537', '{"name":"retried"}', NULL, 'default', 100, 'pending', '2026-01-01 12:01:00.000000', 1, 3, 30000, NULL, '2c6c057346b27b18690764e03', NULL, 'host:24084-a57d44f2', 'failed', 'ConnectionError', NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '5dbd688b1f539120cbcc555c00000000'),
+(4, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"time"}', 'time', 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, '87d16645f9bd3c7424e560e14', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'c66f23674b7f63db5399043300000000'),
+(5, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"child"}', 'child', 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, 'fbc3c4f553bf14c5b0caa2795', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'children', 0, '2026-01-01 12:00:00.000000', NULL, '4724e890396a21f42c8fdbd200000000'),
+(6, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"signal"}', 'signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, '2151f64817d781b70af3a5af6', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, '95c52e146c763d80b125c61b00000000'),
+(7, 'fulfil', '43d82975ef66e5fe6b3d2f79078d84018570a2d2a1b72db0b3fbfbcab043244a', '{"waits_for":"sent signal"}', 'sent signal', 'default', 100, 'pending', '2026-01-04 12:00:00.000000', 0, 3, 30000, NULL, 'f69b10b56dab886a91bfd7497', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, '', NULL, NULL, 0, '2026-01-01 12:00:00.000000', NULL, 'c0eaad22e16c6e93085095d300000000'),
+(8, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"early member"}', NULL, 'default', 100, 'succeeded', '2026-01-01 12:00:00.000000', 1, 3, 30000, '{"rowlock-batch":"1"}', 'ce8cafd4996754c19d20b5678', NULL, 'host:24084-a57d44f2', NULL, NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '936b9a49144154ef64dcd7b000000000'),
+(9, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"late member"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"1"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '28c4777cca7f68ec355b5a7800000000'),
+(10, 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '{}', NULL, 'default', 100, 'pending', NULL, 0, 3, 30000, NULL, '64bb2b1a4ea984707d6a9314a', NULL, 'host:24084-a57d44f2', 'cancelled', NULL, NULL, '2026-01-01 12:00:00.000000', '2026-01-01 12:00:00.000000', NULL, 0, NULL, NULL, 'held', NULL, 'compensation', 0, '2026-01-01 12:00:00.000000', 'running', '446431bee268a3806bc49bcc00000000'),
+(11, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"child"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, '{"rowlock-batch":"2"}', NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '8f48e607db95a6b18b11c84200000000'),
+(12, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"due"}', 'due', 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, '0d52e68ddc99dce8476171d900000000'),
+(13, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"delayed"}', NULL, 'default', 100, 'pending', '2026-01-01 13:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', NULL, NULL, 0, NULL, NULL, 'ea9f278ab6438804949d674c00000000'),
+(14, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"expired"}', NULL, 'default', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, '', '2026-01-01 12:01:00.000000', NULL, 0, NULL, NULL, 'ab495f9f81b43c7711d4a2fe00000000'),
+(15, 'note', '1f1f23e35ecedeb55fd135486277474fbcc93aa7edd5d2b508f30154f64266ba', '{"text":"edit 2"}', 'edit', 'default', 100, 'pending', '2026-01-01 12:05:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, NULL, NULL, 'held', NULL, 'debounce', 0, NULL, NULL, '75bb392ae9d4e9f8d3bc376a00000000'),
+(16, 'invoice', '513735dd9ae7c4b6043b007a730b2c93483a7dd6f261150d6e8aa35415ff91cc', '{"input":{"order":7,"due":"2026-02-01","note":"50% ''off'' \\ für 🙂"}}', NULL, 'billing', 100, 'pending', '2026-01-01 12:00:00.000000', 0, 3, 30000, NULL, NULL, NULL, NULL, NULL, NULL, NULL, '2026-01-01 12:00:00.000000', NULL, NULL, 0, 'order:7', 'partner', 'limited', NULL, NULL, 0, NULL, NULL, '526f88c5292ba8910856e10500000000');
+>>>>>>> upgrade
 
 INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at) VALUES
 ('195f50c0d139ef66bf9bb0b9d786b353010d5bfa3141d30d0c19bee0a15900c0', 'book', '17d33fe234b5d3a6d28485955fc9747a9ce1edf59a0720791f6b4215b4dd465d', '2026-01-01 12:00:00.000000'),
@@ -491,7 +519,11 @@ INSERT INTO rowlock_limit (name, concurrency, rate, every_ms, set_concurrency, s
 ('partner', 1, 10, 60000, NULL, NULL);
 
 INSERT INTO rowlock_meta (name, value) VALUES
+<<<<<<< HEAD
 ('installation', '36eb351ef66e20fe8eb7114146e56fc1'),
+=======
+('installation', '7dc6395d7da593758862087e8f45c184'),
+>>>>>>> upgrade
 ('migration:initial', 'done');
 
 INSERT INTO rowlock_payload_schema (fingerprint, definition) VALUES
