@@ -1,4 +1,4 @@
-# Builds, checks and publishes a tag such as v0.1.0. CONTRIBUTING.md says what has to be set up first.
+# Builds, checks and publishes a tag such as v0.1.0. contributing/maintainers.md says what has to be set up first.
 # This workflow is checked with actionlint. It hasn't run on GitHub yet.
 name: Release
 
