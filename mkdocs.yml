@@ -76,6 +76,7 @@ nav:
           - From Celery: guides/switch/from-celery.md
           - Celery's tasks to plain jobs: guides/switch/celery-to-jobs.md
           - From RQ: guides/switch/from-rq.md
+          - From arq or Huey: guides/switch/from-arq-and-huey.md
           - From Procrastinate: guides/switch/from-procrastinate.md
       - Write jobs:
           - Jobs: guides/write-jobs/jobs.md
@@ -111,7 +112,7 @@ nav:
           - Retention of old jobs: guides/production/retention.md
           - Multi-tenancy and database schemas: guides/production/schemas.md
           - High availability and scaling: guides/production/high-availability.md
-          - Scale out on Citus: guides/production/citus.md
+          - Tenants on Citus: guides/production/citus.md
       - Watch and repair:
           - Dashboard: guides/watch-and-repair/dashboard.md
           - Troubleshooting: guides/watch-and-repair/status.md

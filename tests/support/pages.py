@@ -12,6 +12,11 @@ of ```console and ```shell go to bash and must end with 0. A comment before a bl
     <!-- docs: output worker -->     in the tutorial, the running worker prints these lines; see kill/test_tutorial.py
 
 Readers don't see these comments. So a file's name is also in the first line of its block, or for JSON in the text.
+
+Guides show no tests. They are proven in two ways:
+
+    job.state  # => "pending"        the expression must be reached, and equal this literal
+    <!-- docs: check NAME -->        needs no block, and calls this function of the page's module in support/checks/
 """
 
 from __future__ import annotations
@@ -19,6 +24,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import importlib
+import importlib.util
 import inspect
 import os
 import re
@@ -27,7 +33,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
@@ -36,7 +42,8 @@ from support.waiting import wait_until
 from support.zygote import ZYGOTE, Forked
 
 _FENCE = re.compile(r"^(?P<indent> *)(?P<fence>`{3,}|~{3,})(?P<language>[\w+-]*)")
-_MARKER = re.compile(r"^\s*<!-- docs: (?P<verb>skip|file|append|exit|until|raises|output) (?P<rest>.+?) *-->\s*$")
+_MARKER = re.compile(r"^\s*<!-- docs: (?P<verb>skip|file|append|exit|until|raises|output|check) (?P<rest>.+?) *-->\s*$")
+_RESULT = re.compile(r"# => (.+)")
 _RUN = ("python", "console", "shell")
 BOUND = 60  # seconds for one command
 
@@ -64,7 +71,7 @@ class Block:
 
 
 def blocks(text: str) -> Iterator[Block]:
-    """Return the fenced blocks that have a marker or a runnable language."""
+    """Return the fenced blocks that have a marker or a runnable language, and an empty block for each check."""
     lines = text.splitlines()
     number, marker = 0, None
     while number < len(lines):
@@ -72,6 +79,9 @@ def blocks(text: str) -> Iterator[Block]:
         number += 1
         if found := _MARKER.match(line):
             marker = found
+            if found["verb"] == "check":
+                yield Block("", "", number, "check", found["rest"])
+                marker = None
         elif fence := _FENCE.match(line):
             first, closing = number, re.compile(rf"^ *{fence['fence']}`*~*\s*$")
             while number < len(lines) and not closing.match(lines[number]):
@@ -109,6 +119,35 @@ def commands(code: str) -> list[str]:
     return found
 
 
+def checks_of(page: Path) -> dict[str, Callable[[ModuleType], None]]:
+    """Return the functions of the page's module in support/checks/, by name."""
+    name = f"support.checks.{page.stem.replace('-', '_')}"
+    if importlib.util.find_spec(name) is None:
+        return {}
+    functions = inspect.getmembers(importlib.import_module(name), inspect.isfunction)
+    return {key: function for key, function in functions if function.__module__ == name}
+
+
+class Results(ast.NodeTransformer):
+    """The results that a block's `# =>` comments state. It wraps their expressions in calls of `compare`."""
+
+    def __init__(self, source: str, page: str) -> None:
+        self.page = page
+        found = ((number, _RESULT.search(line)) for number, line in enumerate(source.splitlines(), 1))
+        self.stated = {number: ast.literal_eval(match[1]) for number, match in found if match}
+        self.unchecked = set(self.stated)
+
+    def visit_Expr(self, node: ast.Expr) -> ast.Expr:
+        if node.end_lineno in self.stated:
+            node.value = ast.Call(ast.Name("_compare", ast.Load()), [node.value, ast.Constant(node.end_lineno)], [])
+        return ast.fix_missing_locations(node)
+
+    def compare(self, value: object, line: int) -> None:
+        self.unchecked.discard(line)
+        if value != self.stated[line]:
+            raise BadPage(f"{self.page}:{line}: the result is {value!r}, not {self.stated[line]!r}")
+
+
 class Page:
     """The state of a page while its blocks run."""
 
@@ -126,6 +165,8 @@ class Page:
                 where = f"{self.path.name}:{block.line}"
                 if block.verb == "skip":
                     print(f"{where}: skipped: {block.rest}")
+                elif block.verb == "check":
+                    checks_of(self.path)[block.rest](self.module)
                 elif block.verb in ("file", "append"):
                     block.save(Path.cwd())
                     importlib.invalidate_caches()  # or an import within the same moment doesn't see the new file
@@ -137,7 +178,10 @@ class Page:
 
     def _python(self, block: Block, where: str, runner: asyncio.Runner) -> None:
         source = "\n" * (block.line - 1) + block.code  # so that a traceback shows the page's own lines
-        code = compile(source, str(self.path), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+        results = Results(source, self.path.name)
+        self.module.__dict__["_compare"] = results.compare
+        tree = results.visit(ast.parse(source, str(self.path)))
+        code = compile(tree, str(self.path), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
         wanted = block.rest if block.verb == "raises" else None
         try:
             if code.co_flags & inspect.CO_COROUTINE:
@@ -150,6 +194,8 @@ class Page:
         else:
             if wanted:
                 raise BadPage(f"{where}: ends without the {wanted} that it announces")
+        if results.unchecked:
+            raise BadPage(f"{self.path.name}:{min(results.unchecked)}: no expression gave this result")
 
     def _command(self, command: str, block: Block, where: str) -> None:
         until = block.rest if block.verb == "until" else None

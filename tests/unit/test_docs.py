@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -46,6 +47,35 @@ def test_a_reader_sees_the_name_of_each_file() -> None:
                 assert block.rest in visible, f"{page.name}:{block.line}"
 
 
+def test_only_pages_on_testing_show_tests() -> None:
+    for page in PAGES:
+        text = page.read_text(encoding="utf-8")
+        if page.parent.name == "set-up":  # a framework's guide has a section on testing
+            text = re.sub(r"^#+ Tests\b.*?(?=^##|\Z)", "", text, flags=re.DOTALL | re.MULTILINE)
+        elif page.parent.name == "is-it-for-me":  # describes the test kit, among other things
+            text = "".join(block.code for block in pages.blocks(text))
+        if page.name not in ("testing.md", "test.md"):
+            assert re.findall(r".*\b(?:TestApp|assert\b|assert_).*", text) == [], page.name
+
+
+def test_every_check_and_every_stated_result_is_run() -> None:
+    called = set()
+    for page in PAGES:
+        for block in pages.blocks(page.read_text(encoding="utf-8")):
+            if block.verb == "check":
+                called.add((page.stem.replace("-", "_"), block.rest))
+            elif block.verb:
+                assert "# =>" not in block.code, f"{page.name}:{block.line}"
+    modules = (ROOT / "tests/support/checks").glob("[!_]*.py")
+    assert called == {(path.stem, name) for path in modules for name in pages.checks_of(path)}
+
+
+def test_a_check_fails_if_its_page_is_wrong(tmp_path: Path) -> None:
+    page = tmp_path / "limits.md"
+    page.write_text((ROOT / "docs/guides/when-jobs-run/limits.md").read_text().replace("rate=60", "rate=61"))
+    assert "AssertionError" in run(page, tmp_path).stderr
+
+
 def test_the_tutorial_ends_as_the_example(tmp_path: Path) -> None:
     for chapter in CHAPTERS:
         for block in pages.blocks(chapter.read_text(encoding="utf-8")):
@@ -70,7 +100,7 @@ await asyncio.sleep(0)
 ```
 Text between.
 ```python
-assert price == 3
+price + 1  # => 4
 ```
 ```console
 $ test -f shop/config.py && \\
@@ -111,6 +141,10 @@ def test_a_good_page_passes(tmp_path: Path) -> None:
     ("text", "says"),
     [
         ("```python\nx = 1\nassert x == 2\n```\n", 'page.md", line 3'),
+        ("```python\n1 + 1  # => 3\n```\n", "page.md:2: the result is 2, not 3"),
+        ("```python\nx = 1  # => 1\n```\n", "page.md:2: no expression"),
+        ("```python\nif False:\n    1  # => 1\n```\n", "page.md:3: no expression"),
+        ("<!-- docs: check missing -->\n", "KeyError: 'missing'"),
         ("```console\n$ false\n```\n", "`false` ended with 1, not 0"),
         ("<!-- docs: raises ValueError -->\n```python\npass\n```\n", "without the ValueError"),
         ("<!-- docs: until ready -->\n```console\n$ true\n```\n", "without printing 'ready'"),

@@ -1,0 +1,32 @@
+"""Checks of docs/guides/other-systems/queue-tables.md."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import insert, select
+
+from rowlock.testing import TestApp
+
+
+def a_torn_page_moves_to_the_dead_letter(page: Any) -> None:
+    orders = page.orders
+    with TestApp(page.shop, allow_failures=True) as t:
+        orders.metadata.create_all(t.engine())
+        with t.engine().begin() as connection:
+            connection.execute(insert(orders), [{"kind": "poster", "page": text} for text in ("fine", "torn")])
+        t.drain()
+        t.advance(seconds=1)
+        t.drain()
+        with t.engine().begin() as connection:
+            assert connection.execute(select(orders.c.page, orders.c.kind)).all() == [("torn", "failed")]
+
+
+def the_ticket_is_closed(page: Any) -> None:
+    with TestApp(page.shop) as t:
+        page.tickets.metadata.create_all(t.engine())
+        with t.engine().begin() as connection:
+            page.ask(connection, "Where is my order?")
+        t.drain()
+        with t.engine().begin() as connection:
+            assert connection.execute(select(page.tickets.c.state)).scalars().all() == ["closed"]

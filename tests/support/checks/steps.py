@@ -1,0 +1,36 @@
+"""Checks of docs/guides/write-jobs/steps.md."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rowlock.testing import TestApp
+from support.checks import printed
+
+
+def an_answer_counts_on_any_day(page: Any) -> None:
+    review = page.review
+    page.app.run_burst()
+    [job] = page.app.jobs.list(key="expense:7").items
+    assert review.result(job.id) is True
+    with TestApp(page.app) as t:
+        job = review.using(key="expense:7").enqueue(7)
+        t.drain()
+        t.advance(hours=25)
+        t.drain()
+        review.using(key="expense:7").signal(page.approval, True)
+        t.drain()
+        assert review.result(job.id) is True
+
+
+def the_parent_gets_the_results(page: Any) -> None:
+    with TestApp(page.app) as t:
+        job = page.pack.enqueue([1, 2])
+        t.drain()
+        assert page.pack.result(job.id) == ["label 1", "label 2"]
+
+
+def one_chat_answers_both(page: Any) -> None:
+    with TestApp(page.app) as t:
+        assert page.send(7, "hello") == page.send(7, "anybody there?")
+        assert printed(t.drain) == ["answering hello", "answering anybody there?"]
