@@ -59,7 +59,7 @@ def test_only_pages_on_testing_show_tests() -> None:
 
 
 def test_every_check_and_every_stated_result_is_run() -> None:
-    called = set()
+    called: set[tuple[str, str]] = set()
     for page in PAGES:
         for block in pages.blocks(page.read_text(encoding="utf-8")):
             if block.verb == "check":

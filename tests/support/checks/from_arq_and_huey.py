@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
+
+import pytest
 
 from rowlock import App, Context, Dead, Retry, Snooze
 from rowlock.testing import TestApp
@@ -58,7 +60,10 @@ def the_rows_for_huey(_page: Any) -> None:
     app = App("sqlite:///huey.db", max_attempts=5, timeout=30)
     app.limit("mail", rate=60, every=60)
     failures: list[type] = []
-    app.on_failure(lambda error, _ctx: failures.append(type(error)))
+
+    @app.on_failure
+    def note(error: BaseException, _ctx: Context) -> None:
+        failures.append(type(error))
 
     @app.job(name="mail", limit="mail", lock="report", keep_result="1h")
     def mail(order: int) -> int:
@@ -69,7 +74,8 @@ def the_rows_for_huey(_page: Any) -> None:
     def fail(how: str) -> None:
         raise {"error": ValueError(), "snooze": Snooze(60), "dead": Dead("reason")}[how]
 
-    assert not callable(mail)
+    with pytest.raises(TypeError):
+        cast("Any", mail)(7)
     assert mail.handler(7) == 7
     with TestApp(app, allow_failures=True) as t:
         job = mail.using(priority=2).enqueue(2)
