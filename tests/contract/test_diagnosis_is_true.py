@@ -201,7 +201,7 @@ async def test_a_job_that_waits_for_sqlites_writer_is_not_called_unknown(shop: S
 
 
 def test_each_reason_for_a_wait_is_compared_with_a_worker() -> None:
-    files = (Path(__file__), Path(__file__).with_name("test_held_by_session.py"))
+    files = (Path(__file__), *map(Path(__file__).with_name, ("test_held_by_session.py", "test_unknown_holds.py")))
     source = "".join(each.read_text(encoding="utf-8") for each in files)
     untested = {reason for reason in Reason if f"Reason.{reason.name}" not in source}
     assert untested == {"succeeded", "dead", "blocked", "cancelled"}  # these have ended

@@ -45,9 +45,9 @@ KINDS = [
 ]
 NO_WRITES = {
     "app": """
-        actor before_enqueue bind close dashboard declare enqueue findings health in_schema include job lifecycle
+        actor before_enqueue bind check close dashboard declare enqueue health in_schema include job lifecycle
         lifespan limit load metrics middleware migrate on on_failure on_load queue retention_floor retention_guard
-        run_burst schedule send_task status stop subscribe task validate worker worker_thread
+        run_burst schedule send_task status stop subscribe task worker worker_thread
     """,
     "job": "apply_async defer defer_async delay prepare published result send using wait_result",
     "jobs": "attempts counts explain failures payload result",

@@ -7,7 +7,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -371,6 +371,12 @@ async def test_a_handlers_settings_do_not_stay_in_the_poolers_sessions(
 SLEEP = "SELECT pg_sleep(600)"
 
 
+def skip_unless_it_watches_clients(engine: sa.Engine) -> None:
+    with engine.connect() as conn:
+        if not conn.scalar(sa.text("SELECT version() ~ 'PostgreSQL (?!13).*linux'")):
+            pytest.skip("this server doesn't notice that a statement has lost its client")
+
+
 def sleepers(engine: sa.Engine) -> int:
     with engine.connect() as conn:
         asleep = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
@@ -382,14 +388,13 @@ def sleepers(engine: sa.Engine) -> int:
 @pytest.mark.rest
 @pytest.mark.usefixtures("has_pgbouncer")
 @pytest.mark.parametrize("mode", ["transaction", "session", "direct"])
-@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync"])
+@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync", "own statement"])
 async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_pooler(
     database: Database, engine: sa.Engine, driver: str, mode: str
 ) -> None:  # contract: C8
     """PgBouncer 1.18 exits if such a request is abandoned. Each request is a new connection, which the proxy counts."""
-    with engine.connect() as conn:
-        if mode != "direct" and not conn.scalar(sa.text("SELECT version() ~ 'PostgreSQL (?!13).*linux'")):
-            pytest.skip("this server doesn't notice that a statement has lost its client")
+    if mode != "direct":
+        skip_unless_it_watches_clients(engine)
     with ExitStack() as stack:
         target = database.url if mode == "direct" else stack.enter_context(pooled(database, pool_mode=mode))
         proxy = stack.enter_context(Proxy(target))
@@ -403,6 +408,8 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
             interrupt()
 
         async def run_statement() -> None:
+            if driver == "own statement":
+                await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql(SLEEP))
             async with handlers.aopen(None, 30, 600) as transaction:
                 await greenlet_spawn(transaction.sync.exec_driver_sql, SLEEP)
 
@@ -422,6 +429,35 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
         engine.dispose()  # `pooled` waits until no session is left
         await handlers.aclose()
         await app.aclose()
+
+
+@POSTGRESQL
+@pytest.mark.rest
+@pytest.mark.usefixtures("has_pgbouncer")
+@pytest.mark.parametrize("mode", ["session", "direct"])
+async def test_the_server_watches_the_session_of_an_advisory_lock(
+    database: Database, engine: sa.Engine, mode: str
+) -> None:  # contract: C8
+    """Otherwise an abandoned statement would keep the lock, and its row wouldn't run again."""
+    skip_unless_it_watches_clients(engine)
+    table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+    with engine.begin() as conn:
+        table.create(conn)
+        conn.execute(table.insert().values(id=1))
+    engine.dispose()
+    with (
+        nullcontext(database.url) if mode == "direct" else pooled(database, pool_mode=mode, default_pool_size=20) as url
+    ):
+        app, seen = App(url), list[str]()
+
+        @app.subscribe(QueueTable(table, id="id", claim=AdvisoryLock("mail")), transactional=True)
+        def send(ctx: Context) -> None:
+            seen.append(ctx.connection.exec_driver_sql("SHOW client_connection_check_interval").scalar_one())
+
+        async with app.worker():
+            await wait_until_async(lambda: seen)
+        await app.aclose()
+    assert seen == ["1s"]
 
 
 @POSTGRESQL

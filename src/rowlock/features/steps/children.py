@@ -142,7 +142,7 @@ def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, st
         asked = sorted(cancel_requested(conn, db, part))
         if asked and fetch(conn, uncached(dialect.select_jobs("id", asked, State.PENDING, State.RUNNING))):
             raise StillCancelling
-        failed = dialect.select_jobs(f"id, job, state, compensation, {dialect.quoted('key')}", part, *states)
+        failed = dialect.select_jobs(f"id, job, state, hold, compensation, {dialect.quoted('key')}", part, *states)
         failed += f" AND NOT {IS_CLOSED}"
         wanted = {row.id for row in fetch(conn, uncached(failed))}
         rows = fetch(conn, uncached(f"{failed} {dialect.skip_locked()}"))

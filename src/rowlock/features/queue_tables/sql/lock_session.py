@@ -83,6 +83,7 @@ class LockSession(HandlerTransaction):
         with self._joined():
             records = self.form.claim(self.sync, self.db, limit, skip)
         if records and self.db.pooler:  # behind a pooler, each transaction may use a different session
+            self._prepare_session()  # the claim of an advisory lock has committed
             self.session_id = table_dialect(self.db).session_id(self.sync)
         self.records = {record.id: record for record in records}
         return records

@@ -40,7 +40,16 @@ def _own_settings(wait_ms: int, overrides: Mapping[str, str], *, local: bool) ->
         **overrides,
     }
     changes = ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
-    return f"SELECT {changes}, {_mark(SILENCE_S, local=local)}"
+    statement = f"SELECT {changes}, {_mark(SILENCE_S, local=local)}"
+    return f"{statement}, {_watch_client(local=True)}" if local else statement  # no cancel request passes a pooler
+
+
+def _watch_client(*, local: bool) -> str:
+    """Return SQL that lets the server end a statement whose client is gone. That takes PostgreSQL 14 on Linux."""
+    return (
+        "CASE WHEN version() ~ 'linux' AND current_setting('client_connection_check_interval', true) = '0'"
+        f" THEN set_config('client_connection_check_interval', '1s', {local}) END"
+    )
 
 
 def _mark(seconds: int, *, local: bool) -> str:
@@ -65,15 +74,11 @@ _IDLING = dict.fromkeys(
     ("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"), f"{LONGEST_HOLD_S}s"
 ) | {"tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5", "tcp_keepalives_count": "3"}
 
-# No cancel request goes through a pooler, so the server itself must notice that a statement has lost its client.
-# PostgreSQL 13 lacks the setting, and some other systems refuse it.
-_WATCH_CLIENT = """CASE WHEN version() ~ 'linux' AND current_setting('client_connection_check_interval', true) = '0'
- THEN set_config('client_connection_check_interval', '1s', true) END"""
-
 
 def _of_handlers(overrides: Mapping[str, str], *, local: bool) -> str:
     """Return the statement that configures a session that runs handlers or holds claims."""
-    return _set_known({**_IDLING, "timezone": "UTC", **overrides}, local=local)
+    settings = _set_known({**_IDLING, "timezone": "UTC", **overrides}, local=local)
+    return f"{settings}, {_watch_client(local=local)}"
 
 
 def _set_known(settings: Mapping[str, str], *, local: bool) -> str:
@@ -149,7 +154,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
             conn.exec_driver_sql(statement)
 
     session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
-    handler_session: ClassVar[str | None] = f"{_of_handlers({}, local=True)}, {_WATCH_CLIENT}"
+    handler_session: ClassVar[str | None] = _of_handlers({}, local=True)
     end_silent_sessions: ClassVar[str | None] = _END_SILENT
 
     def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str:
