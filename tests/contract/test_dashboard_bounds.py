@@ -1,4 +1,4 @@
-"""No page reads more rows because the jobs have more step names, locks, steps, parents or errors (D8)."""
+"""No page reads more rows because the jobs have more queues, names, locks, steps, parents or errors (D8)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from sqlalchemy.engine.cursor import CursorFetchStrategy
 
 from rowlock import App, JobGroup
 from rowlock.model.problems import ProblemKind
-from rowlock.store import schema
+from rowlock.store import history, schema
+from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.workers import write_alive
 from rowlock.worker.process.endpoint.backlog import Backlog
 from support.jobtable import JobTable
@@ -57,26 +58,33 @@ def grow(table: JobTable, engine: sa.Engine, shared: int, start: int) -> None:
         conn.execute(schema.batch_job.insert(), [{"batch": 1, "job_id": id} for id in dead])
 
 
-@pytest.mark.sql
-@pytest.mark.rest
-def test_twice_the_data_is_read_in_as_many_rows(  # contract: D8
-    app_factory: Callable[..., App], jobs: JobGroup, database: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    app, fetched = app_factory(jobs), list[Any]()
+@pytest.fixture
+def rows_of(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
+    """Return a function that makes a call, and counts the rows that it fetches. A statement counts as one more."""
+    fetched = list[Any]()
     fetchall, fetchone = CursorFetchStrategy.fetchall, CursorFetchStrategy.fetchone
 
     def counted(rows: Any) -> Any:
-        fetched.extend(rows)
+        fetched.extend([None, *rows])
         return rows
 
     monkeypatch.setattr(CursorFetchStrategy, "fetchall", lambda *args: counted(fetchall(*args)))
     monkeypatch.setattr(CursorFetchStrategy, "fetchone", lambda *args: counted([fetchone(*args)])[0])
 
-    def rows_of(read: Callable[..., object], *args: str) -> int:
+    def count(read: Callable[..., object], *args: str) -> int:
         fetched.clear()
         read(*args)
         return len(fetched)
 
+    return count
+
+
+@pytest.mark.sql
+@pytest.mark.rest
+def test_twice_the_data_is_read_in_as_many_rows(  # contract: D8
+    app_factory: Callable[..., App], jobs: JobGroup, database: Any, engine: sa.Engine, rows_of: Callable[..., int]
+) -> None:
+    app = app_factory(jobs)
     ada = Visitor(app.dashboard(authorize=by_name))
     with JobTable(database, real_time=True) as table:
         [shared] = table.dead(state="blocked", error_category="unknown_job")
@@ -98,3 +106,87 @@ def test_twice_the_data_is_read_in_as_many_rows(  # contract: D8
     page = ada.text(f"/jobs/{shared}")
     assert page.count("Only ") == 4  # steps, values, signals and attempts
     assert page.count("and more") == 3  # parents, batches, and the open batches
+
+
+def add_names(table: JobTable, engine: sa.Engine, numbers: range) -> None:
+    """Add a queue, a paused queue, a job name and an exception class for each number. Higher numbers are younger."""
+    now = table.now()
+    at = now - timedelta(hours=1)
+    job = {"fingerprint": "f", "payload": "{}", "max_attempts": 5, "timeout_ms": 1_000, "created_at": at}
+    table.add_rows(
+        [
+            job | {"job": f"job-{n:04}", "queue": f"q-{n:04}", "wait_key": f"{n}", "run_at": at + timedelta(seconds=n)}
+            for n in numbers
+        ]
+    )
+    dead = job | {"state": "dead", "run_at": at, "claimed_at": at, "error_category": "failed"}
+    ids = table.add_rows([dead | {"job": f"job-{n:04}", "error_class": f"E{n}"} for n in numbers])
+    step = {"name": "s", "kind": "step", "number": 0, "status": "done", "value": "1", "started_at": at, "saved_at": at}
+    wait_list = {"job": "a", "fingerprint": "f", "opens_at": at, "limit_name": "api"}
+    with engine.begin() as conn:
+        conn.execute(schema.step.insert(), [step | {"job_id": id} for id in ids])
+        lists = [wait_list | {"queue": f"q-{n:04}", "wait_key": f"{n}"} for n in numbers]
+        conn.execute(schema.wait_list.insert(), lists)
+        conn.execute(schema.pause.insert(), [{"queue": f"paused-{n}", "paused_at": at} for n in numbers[:5]])
+    table.db.run(history.add, {(f"q-{n:04}", "a"): history.Counters(succeeded=1) for n in numbers})
+
+
+@pytest.mark.sql
+@pytest.mark.rest
+def test_pages_keep_the_important_queues_and_failures_and_count_all(  # contract: D8
+    app_factory: Callable[..., App], jobs: JobGroup, database: Any, engine: sa.Engine, rows_of: Callable[..., int]
+) -> None:
+    app, total = app_factory(jobs), 2 * EACH
+    paths = ("/", "/jobs?queue=q-0001", *(f"/{name}" for name in LISTS))
+    ada = Visitor(app.dashboard(authorize=by_name))
+    with JobTable(database, real_time=True) as table:
+        table.db.run(write_alive, "worker", "1", {f"q-{n:04}": 1 for n in range(total)})
+        table.add(3, queue="z-largest")
+        table.dead(3, job="z-frequent", finished_at=table.now() - timedelta(days=1))
+        rounds: list[dict[str, int]] = []
+        for start in (0, EACH):
+            add_names(table, engine, range(start, start + EACH))
+            rounds.append({path: rows_of(ada.text, path) for path in paths})
+        table.add(queue="z-oldest", run_at=table.now() - timedelta(days=1))
+    assert {path: (rounds[0][path], rows) for path, rows in rounds[1].items() if rows > rounds[0][path] + 20} == {}
+
+    last, overview, queues = f"q-{total - 1:04}", ada.text("/"), ada.text("/queues")
+    for page in (overview, queues):
+        assert [name in page for name in ("z-largest", "z-oldest", "paused-0", last, "\0")] == [1, 1, 1, 0, 0]
+        assert "Only " in page
+    assert f"Due {total + 4} " in overview
+    assert f"Dead or blocked {total + 3} " in overview
+    assert f"{total} jobs waiting" in ada.text("/limits")
+    assert f"{last} 1 0 " in ada.text(f"/queues?name={last}")
+    assert "Resume" in ada.text("/queues?name=paused-0")
+    assert "Due 1 " in ada.text(f"/jobs?queue={last}")
+    assert f"Due {total + 4} " in ada.text("/jobs")
+    failures = ada.text("/failures")
+    assert [each in failures for each in ("z-frequent", f"of {total + 3} jobs", "\0")] == [1, 1, 0]
+    assert f"Succeeded {total} " in ada.text("/charts")
+    assert all("Only " in ada.text(path) for path in ("/charts", "/workflows"))
+
+    assert len({each.queue for each in app.status().problems if each.kind is ProblemKind.BACKLOG}) == total
+    assert last in {each.name for each in app.queues.list()}
+    assert last in ada.get("/metrics").text
+
+
+@pytest.mark.rest
+def test_declarations_and_workers_dont_make_a_page_longer(  # contract: D8
+    app_factory: Callable[..., App], jobs: JobGroup, database: Any, engine: sa.Engine
+) -> None:
+    app, names = app_factory(jobs), [f"name-{n:03}" for n in range(EACH)]
+    for name in names:
+        app.queue(name)
+    with JobTable(database, real_time=True) as table, engine.begin() as conn:
+        table.add(queue=names[-1])
+        now = table.now()
+        worker = {"pid_namespace": "", "version": "1", "queues": "{}", "started_at": now, "seen_at": now}
+        conn.execute(schema.worker.insert(), [worker | {"name": name} for name in names[:-1]])
+        conn.execute(schema.worker.insert(), worker | {"name": names[-1], "seen_at": now - timedelta(minutes=10)})
+        conn.execute(schema.limit.insert(), [{"name": name, "concurrency": 1} for name in names])
+    app.limits.set(names[-1], concurrency=2)
+    ada = Visitor(app.dashboard(authorize=by_name))
+    for path in ("/queues", "/limits", "/workers"):
+        page = ada.text(path)
+        assert (names[-1] in page, names[MAX_ROWS] in page, "Only " in page) == (True, False, True), path

@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
 from itertools import islice
-from operator import attrgetter
 
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.limit_problems import limit_problems
-from rowlock.admin.queues import QueueInfo, job_queues, table_queues
+from rowlock.admin.queues import QueueInfo, queues_with, table_queues
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import MAX_TIMEOUTS, State
 from rowlock.model.validation import counted
 from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
+from rowlock.store.admin.counts import MAX_ROWS, REST, survey
 from rowlock.store.admin.failures import FailureSummary, failures
-from rowlock.store.admin.stalled import MAX_FOUND, due_versions, held_locks, overruns, parked_jobs
+from rowlock.store.admin.stalled import MAX_FOUND, DueVersion, due_versions, held_locks, overruns, parked_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
 from rowlock.store.sql_context import database_now
+from rowlock.store.types import JobVersion
 from rowlock.worker.application import AppView
 
 GRACE = timedelta(seconds=10)
@@ -39,19 +40,20 @@ MAX_FAILURE_RATE = 0.2
 class Diagnosis:
     """The facts about one database, and the problems that follow from them."""
 
-    def __init__(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> None:
-        self._conn, self._db, self._max_wait = conn, db, max_wait
+    def __init__(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta, keep: int | None) -> None:
+        self._conn, self._db, self._max_wait, self._keep = conn, db, max_wait, keep
         self._commands = {name: job._command for name, job in app.declared_jobs.items() if job._has_handler}
         with db.snapshot(conn):
-            self.queues = job_queues(conn, db, app, (State.PENDING, State.RUNNING))
-            self.failures = failures(conn, db, retrying=any(each.pending.retrying for each in self.queues))
+            self.queues = queues_with(db, app, survey(conn, db, (State.PENDING, State.RUNNING), keep=keep))
+            self.failures = failures(conn, db, retrying=any(each.pending.retrying for each in self.queues), keep=keep)
             self.workers = [each for each in workers.list_(conn, db) if each.is_alive]
-            self._totals = history.totals(conn, db, QUARTERS)
+            self._by_job = history.attempts_by_job(conn, db, QUARTERS)
         self.queues += table_queues(conn, db, app, tuple(State))
         self._now = database_now(conn, db)
-        self._parked = parked_jobs(conn, db, self._now) if any(each.pending.due for each in self.queues) else []
+        self._parked = parked_jobs(conn, db, self._now, keep) if any(each.pending.due for each in self.queues) else []
         self.slots = workers.live_slots(self.workers)
         self._served = set(self.slots)
+        self._known = self._served | {each.name for each in self.queues if each.workers}
         tables = ["rowlock_job", *(each.table.rpartition(".")[2] for each in self.queues if each.table)]
         self._vacuum_blocker = db.dialect.catalog.vacuum_blocker(conn, tables, min(GRACE, max_wait))
 
@@ -65,7 +67,7 @@ class Diagnosis:
             summary = f"Vacuum can't remove dead rows because of {self._vacuum_blocker}"
             advice = "Claims slow down until that ends. End the transaction or the standby's query, or free the slot."
             yield Problem(ProblemKind.HELD_VACUUM, summary, advice, needs_attention=False)
-        for queue in self.queues:
+        for queue in (each for each in self.queues if each.name != REST):
             is_explained = any(each.queue == queue.name for each in causes)
             found = [*(() if is_explained else self._waiting(queue)), *(self._table(queue) if queue.table else ())]
             yield from (replace(each, queue=queue.name, table=queue.table) for each in found)
@@ -81,6 +83,10 @@ class Diagnosis:
     def _older(self, since: datetime | None, limit: timedelta) -> bool:
         """Return whether `since` is more than `limit` ago. None (a queue table without `run_at`) counts as older."""
         return since is None or self._now - since > limit
+
+    def _due_versions(self, queues: Callable[[JobVersion], Collection[str]], known: int) -> list[DueVersion]:
+        """Return `due_versions`. Enqueuers can invent any number of versions, so cut those beyond the `known` ones."""
+        return due_versions(self._conn, self._db, self._now, queues, self._keep and self._keep + known)
 
     def _due(self, queue: QueueInfo) -> str:
         oldest = queue.pending.oldest
@@ -113,7 +119,7 @@ class Diagnosis:
         for command in set(self._commands.values()) if self.workers and any(self._commands.values()) else ():
             unserved = waiting.difference(*(each.queues for each in self.workers if each.command == command))
             jobs = {name: unserved for name, its_command in self._commands.items() if its_command == command}
-            found = due_versions(self._conn, self._db, self._now, lambda each, jobs=jobs: jobs.get(each.job, ()))
+            found = self._due_versions(lambda each, jobs=jobs: jobs.get(each.job, ()), len(self._commands))
             for queue in sorted({each.queue for each in found}):
                 due = [each for each in found if each.queue == queue]
                 count = sum(each.waiting for each in due)
@@ -128,7 +134,7 @@ class Diagnosis:
                 )
 
     def _held_by_sessions(self) -> Iterator[Problem]:
-        for queue in self.queues:
+        for queue in (each for each in self.queues if each.pending.due or each.running):
             if queue.table or queue.paused_at or queue.name not in self._served:
                 continue
             before = self._now - min(GRACE, self._max_wait)
@@ -169,7 +175,7 @@ class Diagnosis:
         elif name in self._served and oldest is not None and self._older(oldest, self._max_wait):
             summary = f"Queue {name!r} is behind: {self._due(queue)}"
             yield Problem(ProblemKind.BACKLOG, summary, self._why_behind(queue), command, count=due)
-        elif due and oldest is None and name in self._served and not any(each.queue == name for each in self._totals):
+        elif due and oldest is None and name in self._served and name not in self._by_job:
             # Rows without `run_at` have no age, so only the lack of attempts can show that they are stuck.
             summary = f"Queue {name!r} has reported no attempts for 15 min, although {self._due(queue)}"
             advice = "If this lasts, check the workers' logs, and whether another session has locked the rows."
@@ -193,8 +199,9 @@ class Diagnosis:
     def _how_to_serve(self, queue: QueueInfo) -> str:
         if queue.workers is not None:
             return "Start a worker for it, or add it to a worker's `--queue` options."
-        known = self._served | {each.name for each in self.queues if each.workers}
-        typo = "".join(f"Is the name a typo for {name!r}? " for name in get_close_matches(queue.name, known, n=1))
+        # Among hundreds of names, the search is slow, and a similar one means nothing.
+        close = get_close_matches(queue.name, self._known, n=1) if len(self._known) <= MAX_ROWS else ()
+        typo = "".join(f"Is the name a typo for {name!r}? " for name in close)
         return f"{typo}To run these jobs, add `app.queue({queue.name!r})` and restart a worker. Or cancel them."
 
     def _unknown_jobs(self, queues: set[str]) -> Iterator[Problem]:
@@ -202,7 +209,7 @@ class Diagnosis:
         since = max(self._now - workers.HEARTBEAT_TIMEOUT, min(each.started_at for each in self.workers) - GRACE)
         announced = announced_since(self._conn, since, inclusive=True)
         names = {version.job for version in announced}
-        for each in due_versions(self._conn, self._db, self._now, lambda each: () if each in announced else queues):
+        for each in self._due_versions(lambda each: () if each in announced else queues, len(announced)):
             what, advice = "declares", "Deploy a worker that declares the job. If it was renamed, use `aliases=`."
             if each.job in names:
                 what, advice = "accepts the stored signature of", "Add it to `accepts=`, or deploy code that has it."
@@ -251,14 +258,14 @@ class Diagnosis:
 
     def _attempts(self, job: str | None) -> tuple[int, int]:
         """Return the numbers of recently failed and succeeded attempts of a job or subscription, or of all."""
-        totals = [each for each in self._totals if job in {None, each.job}]
+        totals = self._by_job.values() if job is None else [self._by_job.get(job, history.Counters())]
         return sum(each.failed for each in totals), sum(each.succeeded for each in totals)
 
     def _failure_rates(self) -> Iterator[Problem]:
         tables = {each.name: each for each in self.queues if each.table}
         unresolved = {each.job for each in _unresolved(self.failures)}
         unresolved |= {name for name, each in tables.items() if each.counts}
-        failing = [job for job in {each.job for each in self._totals if each.failed} if _is_high(*self._attempts(job))]
+        failing = [job for job in self._by_job if _is_high(*self._attempts(job))]
         if not failing and _is_high(*self._attempts(None)):
             yield self._failure_rate(None, unresolved=bool(unresolved))
         for job in sorted(failing, key=lambda job: (job in unresolved, self._attempts(job)), reverse=True)[:MAX_FOUND]:
@@ -285,7 +292,7 @@ class Diagnosis:
             for each in groups:
                 by_job.update({each.job: each.count, None: each.count})
             advice = f"Fix the cause. Then `{self._db.program} jobs run-now` skips the rest of the back-off."
-            is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items())
+            is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items() if job != REST)
             yield replace(of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
 
     def _table(self, queue: QueueInfo) -> Iterator[Problem]:
@@ -322,7 +329,7 @@ def _unresolved(groups: Sequence[FailureSummary]) -> list[FailureSummary]:
 def of_groups(kind: ProblemKind, groups: Sequence[FailureSummary], advice: str, *, where: str = "") -> Problem:
     """Summarize the failure groups of one state, and name the largest."""
     groups = _unresolved(groups) or groups
-    count, largest = sum(each.count for each in groups), max(groups, key=attrgetter("count"))
+    count, largest = sum(each.count for each in groups), max(groups, key=lambda each: (each.job != REST, each.count))
     cause = (largest.error or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
     share = "" if len(groups) == 1 else f"{largest.count:,} of them "
     return Problem(

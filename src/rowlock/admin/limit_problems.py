@@ -11,19 +11,24 @@ from sqlalchemy.engine import Connection
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.validation import counted
+from rowlock.store import workers
+from rowlock.store.admin.counts import REST
 from rowlock.store.admin.stalled import Parked
 from rowlock.store.jobs.capacity import LimitValues, read_numbers
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.workers import serving
 
 
 def limit_problems(
     conn: Connection, db: SqlContext, parked: Sequence[Parked], now: datetime, max_wait: timedelta
 ) -> Iterator[Problem]:
     """Yield a problem for each limit that lets no job start, or that a job has waited for longer than `max_wait`."""
-    limits = read_numbers(conn, db)
-    for name in sorted(limits.keys() | {each.limit for each in parked if each.limit}):
-        lists, values = [each for each in parked if each.limit == name], limits.get(name)
+    limits, by_limit = read_numbers(conn, db), dict[str, list[Parked]]()
+    for each in parked:
+        if each.limit:
+            by_limit.setdefault(each.limit, []).append(each)
+    served = workers.live_slots(workers.list_(conn, db) if by_limit else ()).keys()
+    for name in sorted(limits.keys() | by_limit.keys()):
+        lists, values = by_limit.get(name, []), limits.get(name)
         first, count = min(lists, key=attrgetter("oldest"), default=None), sum(each.jobs for each in lists)
         late_queues = {each.queue for each in lists if now - each.oldest > max_wait}
         command = ("jobs", "explain", str(first.id)) if first else ()
@@ -32,7 +37,7 @@ def limit_problems(
         elif values.is_set and 0 in (values.concurrency, values.rate):
             state, advice = "is set to 0", "Reset it to let these jobs run. The audit log says who set it."
             command = ("limits", "reset", name)
-        elif any(serving(conn, db, queue) for queue in late_queues):  # else they wait for a worker, not for the limit
+        elif served and any(queue in served or queue == REST for queue in late_queues):  # else they wait for a worker
             state, advice = (
                 f"is full ({_allowed(values)})",
                 "Raise the limit, or enqueue fewer jobs. More workers won't help.",

@@ -13,7 +13,7 @@ from rowlock.admin.filters import ActionOptions, checked_by, checked_queue
 from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import State
 from rowlock.store.admin import pause
-from rowlock.store.admin.counts import Count, Survey, survey
+from rowlock.store.admin.counts import REST, Count, Survey, survey
 from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation
@@ -127,14 +127,9 @@ class Queues:
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         with db.snapshot(conn):
-            found = job_queues(conn, db, self._app, states)
+            found = queues_with(db, self._app, survey(conn, db, states))
         found += table_queues(conn, db, self._app, states)
         return tuple(sorted(found, key=lambda info: (info.name, info.table or "")))
-
-
-def job_queues(conn: Connection, db: Database, app: AppView, states: Collection[State]) -> list[QueueInfo]:
-    """Return the queues that the program serves, that have jobs in these states, or that are paused."""
-    return queues_with(db, app, survey(conn, db, states))
 
 
 def queues_with(db: Database, app: AppView, found: Survey) -> list[QueueInfo]:
@@ -146,16 +141,18 @@ def queues_with(db: Database, app: AppView, found: Survey) -> list[QueueInfo]:
     of_queue: dict[str, tuple[Count, ...]] = {}
     for count in found.counts:
         of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)
+    names = (set(found.paused) - consumed) | set(of_queue)
+    paused = {name: at for name, at in found.paused.items() if name != REST}
     return [
-        QueueInfo(name, found.paused.get(name), slots_of(app, name) if name in served else None, of_queue.get(name, ()))
-        for name in sorted(served | (set(found.paused) - consumed) | set(of_queue))
+        QueueInfo(name, paused.get(name), slots_of(app, name) if name in served else None, of_queue.get(name, ()))
+        for name in sorted(names if REST in names else names | served)  # a queue that was cut would look empty
     ]
 
 
 def table_queues(conn: Connection, db: Database, app: AppView, states: Collection[State]) -> list[QueueInfo]:
     """Return the program's subscriptions, with their rows in these states."""
     tables = {each: each.counts(conn, db, states) for each in consumed_tables(app) if each.database == db.name}
-    paused = pause.paused(conn, db) if tables else {}
+    paused = pause.paused(conn, db, [each.queue for each in tables]) if tables else {}
     return [
         QueueInfo(each.queue, paused.get(each.queue), each.slots, tuple(rows or ()), each.name, unreadable=rows is None)
         for each, rows in tables.items()

@@ -70,7 +70,7 @@ class Status:
         return any(each.needs_attention for each in self.problems)
 
 
-def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int) -> Status:
+def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int, keep: int | None = None) -> Status:
     """Diagnose one database, or all. Raises ArgumentError, or DeclarationError for an unknown name."""
     check_int(max_rows, what="max_rows", low=1, high=10_000_000, error_class=ArgumentError)
     limit = check_span(max_wait, what="max_wait", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
@@ -81,7 +81,7 @@ def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int
         if db.declared_name in unavailable:  # each of its tenant schemas would time out, too
             continue
         try:
-            found.append(db.run(with_lock_timeout(database_status), app, limit, max_rows))
+            found.append(db.run(with_lock_timeout(database_status), app, limit, max_rows, keep=keep))
         except Exception as error:  # noqa: BLE001 - reported as a problem, so that it hides no other database
             if isinstance(error, DatabaseUnavailable):
                 unavailable.add(db.name)
@@ -95,10 +95,16 @@ def status(app: AppView, database: str | None, max_wait: Duration, max_rows: int
 
 
 def database_status(
-    conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT, max_rows: int = MAX_CHECKED
+    conn: Connection,
+    db: Database,
+    app: AppView,
+    max_wait: timedelta = MAX_WAIT,
+    max_rows: int = MAX_CHECKED,
+    *,
+    keep: int | None = None,
 ) -> DatabaseStatus:
-    """Diagnose one database. This only reads."""
-    diagnosis = Diagnosis(conn, db, app, max_wait)
+    """Diagnose one database. This only reads. `keep` cuts the queues and failure groups, as for `survey`."""
+    diagnosis = Diagnosis(conn, db, app, max_wait, keep)
     option = ("--database", db.name) if len(app.databases) > 1 else ()
     problems = [replace(each, command=each.command and each.command + option) for each in diagnosis.problems()]
     problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app, max_wait)]

@@ -173,14 +173,25 @@ def totals(
     job: str | None = None,
     *,
     bins: bool = False,
+    limit: int | None = None,
 ) -> list[Totals]:
-    """Return the sums of a period, for each queue and job that had an attempt. Percentiles need the `bins`."""
+    """Return the sums of a period, for each queue and job that had an attempt. Percentiles need the `bins`.
+
+    `limit` keeps those with the most failures, and then the most successes.
+    """
     c = schema.history.c
     sums = _sums(_starts(conn, db, period), period.width, queue, job, bins=bins)
     # Grouping by the hash is much faster than by the long names.
     groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % IDS_PER_BUCKET).subquery()
-    rows = fetch(conn, select(c.queue, c.job, groups).join_from(groups, schema.history, c.id == groups.c.id))
+    named = select(c.queue, c.job, groups).join_from(groups, schema.history, c.id == groups.c.id)
+    rows = fetch(conn, named.order_by(groups.c.failed.desc(), groups.c.succeeded.desc(), groups.c.id).limit(limit))
     return sorted(Totals(row.queue, row.job, Counters.of(map(int, row[2:-1]))) for row in rows)
+
+
+def attempts_by_job(conn: Connection, db: SqlContext, period: Period) -> dict[str, Counters]:
+    """Return the sums of a period over all queues, for each job or subscription that had an attempt."""
+    job, sums = schema.history.c.job, _sums(_starts(conn, db, period), period.width, None, None, bins=False)
+    return {name: Counters.of(map(int, numbers)) for *numbers, name in fetch(conn, sums.add_columns(job).group_by(job))}
 
 
 def _starts(conn: Connection, db: SqlContext, period: Period) -> list[datetime]:

@@ -8,6 +8,7 @@ from time import monotonic
 
 from rowlock.admin.status import Status, status
 from rowlock.model.problems import MAX_WAIT
+from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.application import AppView
 
@@ -55,5 +56,5 @@ class StatusCache:
 
     def _refresh(self) -> None:
         started = monotonic()
-        self._status = status(self._app, None, MAX_WAIT, MAX_CHECKED)
+        self._status = status(self._app, None, MAX_WAIT, MAX_CHECKED, MAX_ROWS)
         self._started_at, self._refreshed_at = started, monotonic()

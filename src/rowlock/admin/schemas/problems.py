@@ -11,6 +11,7 @@ from rowlock.admin.schemas.sums import SharedFailure, grouped
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
+from rowlock.store.admin.counts import REST
 
 _STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCKED, ProblemKind.DEAD: State.DEAD}
 
@@ -48,7 +49,7 @@ def _cause(problem: Problem) -> object:
 def _of_failures(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
     schemas = tuple(sorted({name for each in groups for name in each.schemas}))
     found = of_groups(worst.kind, groups, worst.advice, where=f" in {counted(len(schemas), 'schema')}")
-    database = max(groups, key=attrgetter("count")).schemas[0]  # where `job_id` is
+    database = max(groups, key=lambda each: (each.job != REST, each.count)).schemas[0]  # where `job_id` is
     return replace(found, needs_attention=worst.needs_attention, database=database, schemas=schemas)
 
 

@@ -12,7 +12,7 @@ from rowlock.admin.schemas.scope import Scope
 from rowlock.admin.schemas.sums import FAILURE_KEY, SharedFailure, grouped, shared_failures, sum_failures, sum_queues
 from rowlock.model.settlement import State
 from rowlock.store.admin import failures as failure_store
-from rowlock.store.admin.counts import FailureGroup, survey
+from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey
 from rowlock.store.admin.records import listed
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import in_snapshot
@@ -27,15 +27,20 @@ class Sums(NamedTuple):
 
 
 def survey_all(
-    scope: Scope, app: AppView, counted: Collection[State] = (State.PENDING, State.RUNNING), *, failures: bool = True
+    scope: Scope,
+    app: AppView,
+    counted: Collection[State] = (State.PENDING, State.RUNNING),
+    *,
+    failures: bool = True,
+    keep: int | str = MAX_ROWS,
 ) -> Sums:
     """Return the sums of the scope's schemas, with the jobs in the `counted` states, and the `failures` if wanted.
 
-    Only the newest job of each failure group is loaded.
+    Only the newest job of each failure group is loaded. `keep` cuts the lists of each schema, as for `survey`.
     """
 
     def read(conn: Connection, db: Database) -> tuple[list[QueueInfo], list[FailureGroup]]:
-        found = survey(conn, db, counted, failure_store.FAILURE_STATES if failures else ())
+        found = survey(conn, db, counted, failure_store.FAILURE_STATES if failures else (), keep=keep)
         queues = queues_with(db, app, found)
         return queues + table_queues(conn, db, app, tuple(State)), found.failures
 
@@ -50,5 +55,5 @@ def survey_all(
     queues = sum_queues({name: queues for name, (queues, _) in found.items()})
     keys = [(group[0][0], group[0][1].latest_id) for group in groups]
     if any(key not in records for key in keys):  # a job was deleted just now, so use a snapshot
-        return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True)))
+        return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True, keep=MAX_ROWS)))
     return Sums(queues, shared_failures(groups, [records[key] for key in keys]))

@@ -45,7 +45,7 @@ def count_positions(conn: Connection, db: SqlContext, limit: int) -> list[Positi
     """Count each job at its wait, or else at its latest step. A position can come more than once.
 
     Each job can have step names of its own. So return only `limit` positions for a job name: the failed ones, then the
-    compensating ones, then the largest.
+    compensating ones, then the largest. Return `limit` + 1 job names: those with failed jobs, then the largest.
     """
     if not fetch(conn, text("SELECT job_id FROM rowlock_step LIMIT 1")):
         return []
@@ -57,10 +57,14 @@ SELECT job, phase, saga, step, max(wait_kind) AS wait_kind, count(*) AS jobs, mi
     )
     statement = f"""
 SELECT job, phase, saga, step, wait_kind, jobs, id, oldest, in_workflow FROM (
-  SELECT g.*, sum(jobs) OVER (PARTITION BY job) AS in_workflow, row_number() OVER (
-           PARTITION BY job ORDER BY phase IN ('dead', 'blocked') DESC, saga = 'running' DESC, jobs DESC, id) AS place
-    FROM ({groups}) g) ranked
- WHERE place <= {limit:d}"""
+  SELECT ranked.*, dense_rank() OVER (ORDER BY has_failed DESC, in_workflow DESC, job) AS workflow FROM (
+    SELECT g.*, sum(jobs) OVER (PARTITION BY job) AS in_workflow,
+           max(CASE WHEN phase IN ('dead', 'blocked') THEN 1 ELSE 0 END) OVER (PARTITION BY job) AS has_failed,
+           row_number() OVER (
+             PARTITION BY job ORDER BY phase IN ('dead', 'blocked') DESC, saga = 'running' DESC, jobs DESC, id) AS place
+      FROM ({groups}) g) ranked
+   WHERE place <= {limit:d}) kept
+ WHERE workflow <= {limit + 1:d}"""
     now, from_db = db.clock.host_now(), db.dialect.from_db  # now stands in for an unreadable time
     return [
         PositionCount(Position(*map(as_str, position)), as_str(wait), count, id, from_db(oldest) or now, int(total))

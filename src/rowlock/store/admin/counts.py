@@ -36,6 +36,10 @@ RUN = 20
 
 For a queue with half of all jobs, the estimate's error is 2 %, or 7 % if the queue's ids are clustered.
 """
+MAX_ROWS = 200
+"""The number of entries that the dashboard keeps of a list, for each order of importance."""
+REST = "\0"
+"""The name of the queue or job under which a cut list adds up what it leaves out, so that totals stay right."""
 _FEW = 50
 _NEWEST = 1_000
 _Sample = Counter[tuple[str, State | Ending]]
@@ -97,10 +101,18 @@ class Survey(NamedTuple):
     failures: list[FailureGroup]
 
 
-def survey(conn: Connection, db: SqlContext, counted: Collection[State] = (), failed: Collection[State] = ()) -> Survey:
+def survey(
+    conn: Connection,
+    db: SqlContext,
+    counted: Collection[State] = (),
+    failed: Collection[State] = (),
+    *,
+    keep: int | str | None = None,
+) -> Survey:
     """Count the jobs in the `counted` states, and group the failures of those in the `failed` states.
 
     This takes one statement, because a page can cover hundreds of schemas. Succeeded and cancelled jobs take more.
+    `keep` cuts the lists, see `_cut`. It is their length, or the name of the only queue to keep.
     """
     many = [state for state in counted if not _is_exact(conn, db, state)]
     found = Survey([each for state in many for each in _estimated(conn, db, state)], {}, [])
@@ -109,10 +121,12 @@ def survey(conn: Connection, db: SqlContext, counted: Collection[State] = (), fa
     parts += [_count_sql(db, state) for state in counted if state not in many]
     parts += [_failures_sql(db, state) for state in failed]
     parts += [_waiting_sql(db)] if State.PENDING in counted else []
-    rows = fetch(conn, _typed(" UNION ALL ".join(parts)), db.now_params())
-    waiting = {as_str(row.name): int(row.records) for row in rows if as_str(row.kind) == "waiting"}
+    statement = " UNION ALL ".join(parts)
+    statement = statement if keep is None else _cut(statement, keep)
+    rows = fetch(conn, _typed(statement), db.now_params() | {"keep": keep, "notes": NOTES_QUEUE})
+    waiting = {name_or_rest(row.name): int(row.records) for row in rows if as_str(row.kind) == "waiting"}
     for row in rows:
-        kind, name, jobs = as_str(row.kind), as_str(row.name), int(row.records)
+        kind, name, jobs = as_str(row.kind), name_or_rest(row.name), int(row.records)
         if kind == "pause":
             found.paused[name] = row.first
             continue
@@ -128,6 +142,40 @@ def survey(conn: Connection, db: SqlContext, counted: Collection[State] = (), fa
     by_queue = attrgetter("queue", "state")
     found.counts[:] = sorted((each for each in found.counts if each.queue != NOTES_QUEUE), key=by_queue)
     return found
+
+
+def _cut(groups: str, keep: int | str) -> str:
+    """Return a query that keeps the most important of a survey's groups, and adds up the others without a name.
+
+    Of the queues, it keeps the `keep` paused or largest ones, and the `keep` whose jobs have been due for longest. Of
+    each state's failure groups, it keeps the `keep` largest and the `keep` latest.
+    """
+    by_time = "since IS NULL, since, latest DESC, name, item"
+    is_kept = " OR ".join(
+        f"dense_rank() OVER (PARTITION BY part ORDER BY {order}) <= :keep"
+        for order in (by_time, f"paused DESC, size DESC, {by_time}")
+    )
+    return f"""
+WITH g (kind, state, name, category, error, records, future, retrying, first_at, last_at, id) AS ({groups}),
+items AS (
+  SELECT g.*, CASE WHEN kind = 'failure' THEN state END AS part, CASE WHEN kind = 'failure' THEN id END AS item,
+         CASE WHEN kind = 'failure' THEN last_at END AS latest FROM g),
+weighed AS (
+  SELECT items.*, max(CASE WHEN kind = 'pause' THEN 1 ELSE 0 END) OVER same AS paused,
+         sum(CASE kind WHEN 'count' THEN records WHEN 'failure' THEN records - future ELSE 0 END) OVER same AS size,
+         min(CASE WHEN kind = 'count' AND records > future THEN first_at END) OVER same AS since
+    FROM items WINDOW same AS (PARTITION BY item, name)),
+ranked AS (
+  SELECT weighed.*, name = :notes OR {"name = :keep" if isinstance(keep, str) else is_kept} AS is_kept FROM weighed)
+SELECT kind, state, CASE WHEN is_kept THEN name END, CASE WHEN is_kept THEN category END,
+       CASE WHEN is_kept THEN error END, sum(records), sum(future), sum(retrying), min(first_at), max(last_at),
+       coalesce(max(item), sum(id))
+  FROM ranked GROUP BY 1, 2, 3, 4, 5"""
+
+
+def name_or_rest(stored: Any) -> str:
+    """Return the name of a group of a cut list."""
+    return REST if stored is None else as_str(stored)
 
 
 def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(State)) -> list[Count]:

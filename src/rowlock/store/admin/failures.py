@@ -35,9 +35,11 @@ class FailureSummary:
     """How many of the jobs are sagas or their children whose work is undone, so that nothing is left to fix."""
 
 
-def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> list[FailureSummary]:
+def failures(
+    conn: Connection, db: SqlContext, *, retrying: bool = False, keep: int | None = None
+) -> list[FailureSummary]:
     """Return the failure groups, latest first. Nothing is sampled, so a frequent error can't hide a rare one."""
-    found = survey(conn, db, failed=FAILURE_STATES if retrying else (State.DEAD, State.BLOCKED)).failures
+    found = survey(conn, db, failed=FAILURE_STATES if retrying else (State.DEAD, State.BLOCKED), keep=keep).failures
     records = {record.id: record for record in listed(conn, db, [each.latest_id for each in found])}
     groups = [
         FailureSummary(it.job, it.state, it.category, it.error, it.count, it.first, it.last, latest, it.compensated)

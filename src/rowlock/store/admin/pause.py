@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import datetime
 
 from sqlalchemy import select
@@ -40,9 +41,10 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
     return (yield from atomically(db, write))
 
 
-def paused(conn: Connection, _db: Database) -> dict[str, datetime]:
-    """Return the paused queues, each with the time of its pause."""
-    return {row.queue: row.paused_at for row in conn.execute(select(schema.pause))}
+def paused(conn: Connection, _db: Database, queues: Collection[str]) -> dict[str, datetime]:
+    """Return those of these queues that are paused, each with the time of its pause."""
+    found = select(schema.pause).where(schema.pause.c.queue.in_(queues))
+    return {row.queue: row.paused_at for row in conn.execute(found)}
 
 
 def paused_since(conn: Connection, queue: str) -> datetime | None:

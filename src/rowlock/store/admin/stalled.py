@@ -12,10 +12,11 @@ from typing import NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.admin.counts import table_of
+from rowlock.store.admin.counts import name_or_rest, table_of
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
@@ -104,8 +105,10 @@ def held_locks(
     unparked = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
     c, lists = schema.wait_list.c, dict[str, list[tuple[str, str]]]()
     held = select(schema.job.c.lock_name).where(text("state = 'running'"))  # a literal, for the index
-    for row in conn.execute(select(c.lock_name, c.queue, c.wait_key).where(c.lock_name.in_(held))):
-        if row.queue in queues:
+    for some in batched(sorted(queues), db.dialect.max_batch):
+        for row in conn.execute(
+            select(c.lock_name, c.queue, c.wait_key).where(c.lock_name.in_(held), c.queue.in_(some))
+        ):
             lists.setdefault(row.lock_name, []).append((row.queue, row.wait_key))
     found: list[HeldLock] = []
     for row in holders:
@@ -118,20 +121,29 @@ def held_locks(
     return found
 
 
-def parked_jobs(conn: Connection, db: SqlContext, now: datetime) -> list[Parked]:
-    """Count the due jobs on wait lists, except in paused queues. Each lock and each value of `per` has its own list."""
-    c, found = schema.wait_list.c, list[Parked]()
-    unpaused = select(c.queue).distinct().where(c.queue.not_in(select(schema.pause.c.queue)))
+def parked_jobs(conn: Connection, db: SqlContext, now: datetime, keep: int | None = None) -> list[Parked]:
+    """Count the due jobs on wait lists, except in paused queues. Each lock and each value of `per` has its own list.
+
+    `keep` cuts the result to the oldest entries. The others are added up for each cause, under the queue `REST`.
+    """
+    unpaused = "SELECT queue FROM rowlock_wait_list WHERE queue NOT IN (SELECT queue FROM rowlock_pause)"
+    if not fetch(conn, text(f"{unpaused} LIMIT 1")):
+        return []
+    limit = db.dialect.before_colon.format("coalesce(w.limit_name, '')")
     statement = text(f"""
-SELECT CASE WHEN w.lock_name IS NULL THEN {db.dialect.before_colon.format("coalesce(w.limit_name, '')")} END AS cause,
-       sum(p.jobs) AS jobs, min(p.oldest) AS oldest, min(p.id) AS id
-  FROM (SELECT wait_key, count(*) AS jobs, min(run_at) AS oldest, min(id) AS id FROM {table_of(db, State.PENDING)}
-           AND queue = :queue AND wait_key > '' AND run_at <= :now GROUP BY wait_key) p
-  JOIN rowlock_wait_list w ON w.wait_key = p.wait_key GROUP BY 1""")
-    for queue in sorted(conn.scalars(unpaused)):
-        for cause, jobs, oldest, id in fetch(conn, statement, {"queue": queue, "now": db.dialect.to_db(now)}):
-            found.append(Parked(queue, as_str(cause), int(jobs), db.dialect.from_db(oldest) or now, id))
-    return found
+SELECT {"queue" if keep is None else f"CASE WHEN place <= {keep:d} THEN queue END"}, cause,
+       sum(jobs), min(oldest), min(id) FROM (
+  SELECT g.*, row_number() OVER (ORDER BY oldest, id) AS place FROM (
+    SELECT w.queue, CASE WHEN w.lock_name IS NULL THEN {limit} END AS cause,
+           sum(p.jobs) AS jobs, min(p.oldest) AS oldest, min(p.id) AS id
+      FROM (SELECT wait_key, count(*) AS jobs, min(run_at) AS oldest, min(id) AS id FROM {table_of(db, State.PENDING)}
+               AND queue IN ({unpaused}) AND wait_key > '' AND run_at <= :now GROUP BY wait_key) p
+      JOIN rowlock_wait_list w ON w.wait_key = p.wait_key GROUP BY 1, 2) g) ranked
+ GROUP BY 1, 2 ORDER BY 1""")
+    return [
+        Parked(name_or_rest(queue), as_str(cause), int(jobs), db.dialect.from_db(oldest) or now, id)
+        for queue, cause, jobs, oldest, id in fetch(conn, statement, {"now": db.dialect.to_db(now)})
+    ]
 
 
 def _due_by_lock(conn: Connection, db: SqlContext, queue: str, wait_key: str, now: datetime) -> Counter[str]:
@@ -143,11 +155,11 @@ def _due_by_lock(conn: Connection, db: SqlContext, queue: str, wait_key: str, no
 
 
 def due_versions(
-    conn: Connection, db: SqlContext, now: datetime, queues: Callable[[JobVersion], Collection[str]]
+    conn: Connection, db: SqlContext, now: datetime, queues: Callable[[JobVersion], Collection[str]], limit: int | None
 ) -> list[DueVersion]:
-    """Return the versions that have due jobs in any of their `queues`."""
+    """Return the versions that have due jobs in any of their `queues`. Check only the first `limit` versions."""
     found: list[DueVersion] = []
-    for version, sample_id in db.dialect.pending_versions(conn).items():
+    for version, sample_id in db.dialect.pending_versions(conn, limit).items():
         if not (wanted := queues(version)) or len(found) == MAX_FOUND:
             continue
         some = islice(due_ranges(conn, db, version, sample_id, now), MAX_RANGES)

@@ -341,9 +341,11 @@ class Dialect(ABC):
 
     # --- job versions (S7) ------------------------------------------------------------------------------
 
-    def pending_versions(self, conn: Connection) -> dict[JobVersion, int]:
-        """Return the versions that have pending jobs, each with the id of one such job."""
-        return {JobVersion(row.job, row.fingerprint): row.id for row in fetch(conn, claim_queries.PENDING_VERSIONS)}
+    def pending_versions(self, conn: Connection, limit: int | None = None) -> dict[JobVersion, int]:
+        """Return the versions that have pending jobs, or the first `limit`, each with the id of one such job."""
+        every = claim_queries.PENDING_VERSIONS
+        rows = fetch(conn, every if limit is None else text(f"{every.text} LIMIT {limit:d}"))
+        return {JobVersion(row.job, row.fingerprint): row.id for row in rows}
 
     def upsert_known_jobs(self, conn: Connection, rows: Sequence[Mapping[str, str]], now: datetime) -> None:
         """Upsert job versions (`pair`, `job`, `fingerprint`), and set their `announced_at` to `now`."""

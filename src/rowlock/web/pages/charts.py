@@ -6,6 +6,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.model.job_filter import checked_values
+from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.history import MINUTE, QUARTER, ROLLUP, Period, history, totals
 from rowlock.web.chart import all_charts
 from rowlock.web.page import PageContext
@@ -26,15 +27,16 @@ def charts(page: PageContext) -> Response:
     job, queue = wanted.get("job"), wanted.get("queue")
     period = page.param("period")
     if not period:  # a nightly job has nothing to show for the last hour
-        period = "1h" if page.db.run(totals, PERIODS["1h"][1], queue, job) else "24h"
+        period = "1h" if page.db.run(totals, PERIODS["1h"][1], queue, job, limit=1) else "24h"
     if period not in PERIODS:
         raise HTTPException(400, f"The period must be one of {', '.join(PERIODS)}.")
     _, buckets = PERIODS[period]
-    rows = page.db.run(totals, buckets, queue, job, bins=True)
+    rows = page.db.run(totals, buckets, queue, job, bins=True, limit=MAX_ROWS + 1)
     return page.render(
         "charts.html",
         charts=all_charts(page.db.run(history, buckets, queue, job, bins=True)),
-        rows=sorted(rows, key=lambda row: (-row.failed, -row.succeeded)),
+        rows=sorted(rows, key=lambda row: (-row.failed, -row.succeeded))[:MAX_ROWS],
+        is_cut=len(rows) > MAX_ROWS,
         job=job,
         queue=queue,
         period=period,

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from starlette.responses import Response
 
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.model.settlement import State
+from rowlock.store.admin.counts import REST
+from rowlock.store.admin.failures import FailureSummary
 from rowlock.web.page import PageContext
+from rowlock.web.pages.cut import cut
 from rowlock.web.redaction import visible_failure
 
 
@@ -18,8 +23,14 @@ def failures(page: PageContext) -> Response:
     tables = [each for each, _ in queues if each.table]
     return page.render(
         "failures.html",
-        retrying=[each for each in groups if each.state is State.PENDING],
-        ended=ended,
+        retrying=_shown([each for each in groups if each.state is State.PENDING]),
+        ended=_shown(ended),
         tables=[each for each in tables if each.dead or each.pending.retrying or each.unreadable],
         badge=sum(each.count - each.compensated for each in ended) + sum(each.dead for each in tables),
     )
+
+
+def _shown(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:
+    """Return the latest and the largest of these groups, which come latest first, and the number of jobs in all."""
+    named = [each for each in groups if each.job != REST]
+    return cut(named, lambda _: 0, lambda each: each.compensated - each.count), sum(each.count for each in groups)

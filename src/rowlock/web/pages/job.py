@@ -22,6 +22,7 @@ from rowlock.model.settlement import State
 from rowlock.model.steps import CONTINUED_HEADER, declared_signals, run_number
 from rowlock.model.validation import with_stop
 from rowlock.store.admin import audit
+from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.admin.explain import Reason
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.failed_attempts import FailedAttempt
@@ -57,8 +58,6 @@ class OpenWait(NamedTuple):
     """Tells this wait from the job's other waits for the same signal."""
 
 
-SHOWN = 200
-"""The length of each list on a job's page. One more row is read, to know whether a list is cut."""
 _BUTTONS = {"null": {"null": ""}, "bool": {"true": ": yes", "false": ": no"}}
 """The types of signals that need no text field, with each value and the end of its button's label."""
 
@@ -106,7 +105,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
     record = visible_record(page.access, found)
     why = records.explain(id, error_text=page.access.payloads, database=page.database)
     summary, details = explained(visible_explanation(page.access, why), record)
-    attempts = records.attempts(id, limit=SHOWN + 1, database=page.database)
+    attempts = records.attempts(id, limit=MAX_ROWS + 1, database=page.database)
     stored: dict[str, str] = {}
     if page.param("show") and not page.access.payloads:
         raise HTTPException(
@@ -119,7 +118,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
             stored["Result"] = readable(result)
         if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
             stored["Arguments of its successor"] = readable(newer)
-    saved = page.db.run(of_job, id, values=bool(stored), limit=SHOWN + 1)
+    saved = page.db.run(of_job, id, values=bool(stored), limit=MAX_ROWS + 1)
     now = page.db.run(database_now)
     phase = phase_of(record, now)
     # Replaying a job that this program can't run would only block it again.
@@ -149,8 +148,8 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
-        timeline=sorted(saved.steps, key=lambda step: step.started_at)[-SHOWN:],
-        shown=SHOWN,
+        timeline=sorted(saved.steps, key=lambda step: step.started_at)[-MAX_ROWS:],
+        shown=MAX_ROWS,
         max_signals=MAX_SIGNALS,
         signals={name: type for name, type in types.items() if type not in _BUTTONS},
         signal_buttons={name: _BUTTONS[type] for name, type in types.items() if type in _BUTTONS},
@@ -160,7 +159,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         limit=record.timeout,
         headers=headers(record),
         task_id=task_id(found),
-        batches=page.db.run(batch_store.of_record, id, SHOWN + 1),
+        batches=page.db.run(batch_store.of_record, id, MAX_ROWS + 1),
         actions=actions,
         cannot_run=cannot_run,
         can_resume=can_resume,

@@ -15,7 +15,7 @@ from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.paging import Cursor, time_shares
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import records
-from rowlock.store.admin.counts import counts, total
+from rowlock.store.admin.counts import survey, total
 from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
@@ -145,7 +145,9 @@ def _matches(
 
 def _queue_counts(conn: Connection, db: Database, page: PageContext, queue: str | None) -> dict[str, _Tab]:
     by_queue = tuple(State) if queue else (State.PENDING, State.SUCCEEDED)
-    found = [each for each in in_snapshot(counts)(conn, db, by_queue) if queue in {None, each.queue}]
+    found = [
+        each for each in in_snapshot(survey)(conn, db, by_queue, keep=queue or 0).counts if queue in {None, each.queue}
+    ]
     tabs: dict[str, _Tab] = {state: _Tab(*total(conn, db, state)) for state in State if state not in by_queue}
     for each in found:
         if each.state is not State.PENDING:

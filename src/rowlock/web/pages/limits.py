@@ -11,12 +11,14 @@ from starlette.responses import Response
 from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.schemas.sums import sum_limits
 from rowlock.model.problems import MAX_WAIT, Problem
+from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.admin.stalled import parked_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import database_now
 from rowlock.web.page import PageContext
 from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
+from rowlock.web.pages.cut import cut
 from rowlock.web.pages.parameters import whole_number
 
 
@@ -24,12 +26,13 @@ def limits(page: PageContext) -> Response:
     """List the limits, below those that hold jobs back."""
     per = {name: limit.per.text for name, limit in page.views.app.declared_limits.items() if limit.per}
     found = sum_limits(page.scope.each(lambda name: page.views.limits.list(database=name)))
-    return page.render("limits.html", limits=found, per=per, problems=causes(page, _problems))
+    shown = cut(found, lambda row: (not row[0].is_set, -row[0].in_work))
+    return page.render("limits.html", limits=shown, total=len(found), per=per, problems=causes(page, _problems))
 
 
 def _problems(conn: Connection, db: Database) -> Iterator[Problem]:
     now = database_now(conn, db)
-    return limit_problems(conn, db, parked_jobs(conn, db, now), now, MAX_WAIT)
+    return limit_problems(conn, db, parked_jobs(conn, db, now, MAX_ROWS), now, MAX_WAIT)
 
 
 def change_limit(page: PageContext) -> Response:

@@ -14,10 +14,12 @@ from rowlock.admin.schemas.survey import Sums, survey_all
 from rowlock.admin.status import Status, by_urgency, database_status, unreadable
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import Phase
+from rowlock.store.admin.counts import MAX_ROWS, REST
 from rowlock.store.history import QUARTER, Period, history
 from rowlock.store.workers import live_slots
 from rowlock.web.chart import throughput
 from rowlock.web.page import FAILED, PageContext
+from rowlock.web.pages.cut import cut_queues
 from rowlock.web.pages.queues import live_workers
 from rowlock.web.redaction import visible_failure
 
@@ -30,7 +32,7 @@ def overview(page: PageContext) -> Response:
     """Show the overview: the diagnosis first, then the backlog of each queue."""
     if page.scope.has_several:
         return _of_all_schemas(page)
-    found = page.db.run(database_status, page.views.app)
+    found = page.db.run(database_status, page.views.app, keep=MAX_ROWS)
     # For a schema, "all schemas" is one click away. It merges their problems.
     others = page.visible.keys() - {found.name} - {db.name for db in page.schemas if page.is_one_schema}
     status = page.views.status.get() if others else Status((), ())
@@ -76,12 +78,15 @@ def _by_database(status: Status) -> Iterator[Problem]:
 
 def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values: Any) -> Response:
     queues, groups = sums
-    pending = [each.pending for each, _ in queues]
+    pending, shown = [each.pending for each, _ in queues], cut_queues(queues)
     return page.render(
         "overview.html",
         problems=[(each, _address(page, each)) for each in problems],
-        failures=[visible_failure(page.access, each) for each in groups],
-        queues=queues,
+        failures=[visible_failure(page.access, each) for each in groups if each.job != REST],
+        has_more_failures=any(each.job == REST for each in groups),
+        queues=shown,
+        is_cut=len(shown) < len(queues),
+        is_partly_checked=any(each.name == REST for each, _ in queues),
         pending={phase: sum(getattr(each, phase) for each in pending) for phase in Phase},
         running=sum(each.running for each, _ in queues),
         oldest=min((each.oldest for each in pending if each.oldest), default=None),

@@ -6,22 +6,31 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_queue
+from rowlock.admin.queues import QueueInfo
 from rowlock.admin.schemas.sums import sum_workers
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.model.problems import MAX_WAIT
 from rowlock.model.settlement import State
+from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext
 from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
+from rowlock.web.pages.cut import cut_queues
 
 
 def queues(page: PageContext) -> Response:
-    """List the queues."""
-    found, _ = survey_all(page.scope, page.views.app, (State.PENDING, State.RUNNING, *FAILED), failures=False)
+    """List the queues, or show the one with the name in the URL."""
+    name, states = page.raw_param("name"), (State.PENDING, State.RUNNING, *FAILED)
+    found, _ = survey_all(page.scope, page.views.app, states, failures=False, keep=name or MAX_ROWS)
+    if name:
+        found = [row for row in found if row[0].name == name] or [(QueueInfo(checked_queue(name), None, None, ()), [])]
     held = causes(page, lambda conn, db: QueueTablesFeature().problems(conn, db, page.views.app, MAX_WAIT))
-    return page.render("queues.html", queues=found, slots=live_slots(live_workers(page)), problems=held)
+    shown, slots = cut_queues(found), live_slots(live_workers(page))
+    return page.render(
+        "queues.html", queues=shown, is_cut=len(shown) < len(found), name=name, slots=slots, problems=held
+    )
 
 
 def live_workers(page: PageContext) -> list[WorkerInfo]:

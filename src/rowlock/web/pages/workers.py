@@ -6,9 +6,11 @@ from starlette.responses import Response
 
 from rowlock.admin.schemas.sums import sum_workers
 from rowlock.web.page import PageContext
+from rowlock.web.pages.cut import cut
 
 
 def workers(page: PageContext) -> Response:
     """List the worker processes, and what they do."""
-    found = page.scope.each(lambda name: page.views.workers.list(database=name))
-    return page.render("workers.html", workers=sum_workers(found))
+    found = sum_workers(page.scope.each(lambda name: page.views.workers.list(database=name)))
+    shown = cut(found, lambda each: each.is_alive, lambda each: (-sum(each.running.values()), not each.is_alive))
+    return page.render("workers.html", workers=shown, total=len(found))
