@@ -152,8 +152,8 @@ def queues_with(db: Database, app: AppView, found: Survey) -> list[QueueInfo]:
 def table_queues(conn: Connection, db: Database, app: AppView, states: Collection[State]) -> list[QueueInfo]:
     """Return the program's subscriptions, with their rows in these states."""
     tables = {each: each.counts(conn, db, states) for each in consumed_tables(app) if each.database == db.name}
-    paused = pause.paused(conn, db, [each.queue for each in tables]) if tables else {}
+    paused = {each.queue: pause.paused_since(conn, each.queue) for each in tables}
     return [
-        QueueInfo(each.queue, paused.get(each.queue), each.slots, tuple(rows or ()), each.name, unreadable=rows is None)
+        QueueInfo(each.queue, paused[each.queue], each.slots, tuple(rows or ()), each.name, unreadable=rows is None)
         for each, rows in tables.items()
     ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from datetime import datetime
 
 from sqlalchemy import select
@@ -41,10 +40,9 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
     return (yield from atomically(db, write))
 
 
-def paused(conn: Connection, _db: Database, queues: Collection[str]) -> dict[str, datetime]:
-    """Return those of these queues that are paused, each with the time of its pause."""
-    found = select(schema.pause).where(schema.pause.c.queue.in_(queues))
-    return {row.queue: row.paused_at for row in conn.execute(found)}
+def paused(conn: Connection, _db: Database) -> dict[str, datetime]:
+    """Return the paused queues, each with the time of its pause."""
+    return {row.queue: row.paused_at for row in conn.execute(select(schema.pause))}
 
 
 def paused_since(conn: Connection, queue: str) -> datetime | None:
