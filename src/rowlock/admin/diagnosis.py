@@ -33,6 +33,8 @@ GRACE = timedelta(seconds=10)
 """How long jobs may wait for a worker that is restarting, or for a lock, before that is reported."""
 QUARTERS = history.Period(2, history.QUARTER)
 """The period that the failure rate covers."""
+MAX_PROBED = 20
+"""The number of queues in which a cut diagnosis looks for locked rows. Each takes a dozen statements or more."""
 MIN_FAILURES = 10
 MAX_FAILURE_RATE = 0.2
 
@@ -134,9 +136,9 @@ class Diagnosis:
                 )
 
     def _held_by_sessions(self) -> Iterator[Problem]:
-        for queue in (each for each in self.queues if each.pending.due or each.running):
-            if queue.table or queue.paused_at or queue.name not in self._served:
-                continue
+        served = [each for each in self.queues if each.name in self._served and not (each.table or each.paused_at)]
+        busy = [each for each in served if each.pending.due or each.running]
+        for queue in sorted(busy, key=lambda each: each.pending.oldest or self._now)[: self._keep and MAX_PROBED]:
             before = self._now - min(GRACE, self._max_wait)
             for id_, is_limited in first_overdue(self._conn, self._db, queue.name, before).items():
                 if blocker := blocker_of(self._conn, self._db, id_, is_limited=is_limited):
