@@ -157,7 +157,7 @@ def test_pages_keep_the_important_queues_and_failures_and_count_all(  # contract
     assert f"Due {total + 4} " in overview
     assert f"Dead or blocked {total + 3} " in overview
     assert f"{total} jobs waiting" in ada.text("/limits")
-    assert f"{last} 1 0 " in ada.text(f"/queues?name={last}")
+    assert f"{last} no worker 1 0 " in ada.text(f"/queues?name={last}")
     assert "Resume" in ada.text("/queues?name=paused-0")
     assert "Due 1 " in ada.text(f"/jobs?queue={last}")
     assert f"Due {total + 4} " in ada.text("/jobs")
