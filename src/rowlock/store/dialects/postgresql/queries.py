@@ -160,7 +160,7 @@ RETURNING t.id"""
 
 
 _INSERT = """
-INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
+INSERT INTO {table} (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, nonce, created_at, expires_at{more})"""
 ON_KEY_CONFLICT = f"""
     ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING"""
@@ -202,7 +202,7 @@ def insert_one(now: str, given: tuple[str, ...], exact: bool, extras: bool, chec
     value = {name: f"CAST({f':{name}' if name in given else 'NULL'} AS {kind})" for name, kind in _ROW_TYPES.items()}
     columns, values = _extras(value) if extras else ("", "")
     where = _IF_SAME_TABLES if checked_table else ""
-    return f"""{_INSERT.format(more=columns).replace("rowlock_job", checked_table or "rowlock_job")}
+    return f"""{_INSERT.format(table=checked_table or "rowlock_job", more=columns)}
 SELECT  :job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
         CAST(:nonce AS text), {now},
@@ -215,7 +215,7 @@ def insert_many(now: str, varying: tuple[str, ...], exact: bool, extras: bool) -
     value = {name: f"r.{name}" if name in varying else f"CAST(:{name} AS {kind})" for name, kind in _ROW_TYPES.items()}
     arrays = ", ".join(f"CAST(CAST(:{name} AS text) AS {_ROW_TYPES.get(name, 'text')}[])" for name in varying)
     columns, values = _extras(value) if extras else ("", "")
-    return f"""{_INSERT.format(more=columns)}
+    return f"""{_INSERT.format(table="rowlock_job", more=columns)}
 SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["key"]}, {value["queue"]},
        {value["priority"]}, 'pending', {_due(value["run_at"], value["delay_ms"], now, exact)}, 0,
        CAST(:max_attempts AS integer), CAST(:timeout_ms AS integer), {value["headers"]}, r.nonce, {now},
