@@ -342,8 +342,6 @@ PARAMETERS = {
     "lease_ms": "bigint",
     "delay_ms": "bigint",
     "at": "instant",
-    "refund": "integer",
-    "back": "integer",
     "category": "text",
     "klass": "text",
     "summary": "text",

@@ -164,8 +164,6 @@ def _values(db: SqlContext, settlement: Settlement) -> dict[str, Any]:
         "token": settlement.token,
         "delay_ms": settlement.delay_ms,
         "at": None if at is None else db.dialect.to_db(at),
-        "refund": int(settlement.refund),
-        "back": int(settlement.handed_back),
         "category": settlement.category,
         "klass": settlement.error_class,
         "summary": settlement.summary,

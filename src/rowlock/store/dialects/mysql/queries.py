@@ -143,7 +143,7 @@ def fenced_update(assignments: str, records: Records, in_ids: str, now: str, par
         values = [record[name] for record in records]
         if all(one == values[0] for one in values):
             params[name] = values[0]
-            return f"CAST(:{name} AS SIGNED)" if PARAMETERS[name] in {"bigint", "integer"} else f":{name}"
+            return f"CAST(:{name} AS SIGNED)" if PARAMETERS[name] == "bigint" else f":{name}"
         cases: list[str] = []
         for n, record in enumerate(records):
             params[f"{name}{n}"] = record[name]
