@@ -341,12 +341,12 @@ WHOLE = "whole"
 PARAMETERS = {
     "lease_ms": "bigint",
     "delay_ms": "bigint",
-    "at": "instant",
+    "at": "timestamptz",
     "category": "text",
     "klass": "text",
     "summary": "text",
 }
-"""The per-job placeholders allowed in the SET clause of `fenced_update`, with their SQL types."""
+"""The per-job placeholders allowed in the SET clause of `fenced_update`, with PostgreSQL's types."""
 
 IS_CANCELLED = "((SELECT k.job_id FROM rowlock_cancel k WHERE k.job_id = t.id) IS NOT NULL)"
 """SQL that is true if the job `t` has a cancel request. It is a primary key lookup.

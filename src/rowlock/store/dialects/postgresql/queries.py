@@ -11,7 +11,6 @@ from rowlock.model.suspects import Admit
 from rowlock.store.dialects.claim_queries import BY_VERSION, LEASE_MS, NOT_PAUSED, VERSIONS, pending, runnable
 from rowlock.store.types import HOLDS_KEY, IS_CANCELLED, LIMITED, PARAMETERS, READY, UNPARK, NewJob, Records
 
-_TYPES = {"instant": "timestamptz"}
 Ending = Callable[[str, str], str]
 """A function that builds the last part of a claim statement. The default is `_start`."""
 
@@ -103,11 +102,6 @@ WITH claimed AS ({claim}), settled AS ({settle})
 SELECT claimed.*, ARRAY(SELECT id FROM settled) AS settled FROM (SELECT 1) one LEFT JOIN claimed ON true"""
 
 
-def type_of(name: str) -> str:
-    """Return PostgreSQL's type for a value of `PARAMETERS`."""
-    return _TYPES.get(PARAMETERS[name], PARAMETERS[name])
-
-
 def values_of(assignments: str, records: Records) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Return the parameters of a fenced update, and the names of those that are arrays because their values differ."""
     params: dict[str, Any] = {"ids": [each["id"] for each in records], "tokens": [each["token"] for each in records]}
@@ -128,7 +122,7 @@ def set_clause(assignments: str, now: str, varying: tuple[str, ...]) -> str:
         name = match[1]
         if name == "now":
             return now
-        kind = type_of(name)
+        kind = PARAMETERS[name]
         if name in varying:
             return f"(CAST(:{name} AS {kind}[]))[array_position(CAST(:ids AS bigint[]), t.id)]"
         return f"CAST(:{name} AS {kind})"
