@@ -363,8 +363,6 @@ class IndexHints:
 
     by_state: Mapping[str, str] = field(default_factory=dict[str, str])
     by_id: str = ""
-    by_name: str = ""
-    """A template that forces the index `{index}` of any table. Empty if a locking read needs no hint."""
     partial: bool = True
     """Whether the database supports partial indexes."""
     repeats: bool = False

@@ -302,8 +302,8 @@ def lock_due(conn: Connection, db: SqlContext, now: datetime, after: Position | 
     statement = _SELECT.where(c.next_at <= now).order_by(c.next_at, c.id).limit(limit)
     if after is not None:
         statement = statement.where(c.next_at >= after.next_at, or_(c.next_at > after.next_at, c.id > after.id))
-    if hint := db.dialect.index_hints.by_name:  # a filesort would lock all due rows
-        statement = statement.with_hint(schema.schedule, hint.format(index="rowlock_schedule_due"))
+    if hint := db.dialect.force_index("rowlock_schedule_due"):  # a filesort would lock all due rows
+        statement = statement.with_hint(schema.schedule, hint)
     return _rows(conn, statement.with_for_update(skip_locked=True))
 
 
