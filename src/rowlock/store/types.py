@@ -454,8 +454,6 @@ class Signals(Protocol):
 
     socket: int | None
     """The file descriptor that becomes readable on a notification. If None, call `poll` periodically."""
-    longest_pause_s: float
-    """The max interval between calls of `poll` when there is no socket."""
 
     def poll(self) -> Collection[Notification] | None:
         """Return the queues notified since the last call, or None for any queue. This never blocks.

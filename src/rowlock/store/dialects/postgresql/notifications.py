@@ -16,8 +16,6 @@ Channels = Mapping[str, str | None]
 class LibpqNotifications:
     """A psycopg or psycopg2 connection that receives notifications with LISTEN."""
 
-    longest_pause_s = 0.02
-
     def __init__(self, connection: Any, channels: Channels) -> None:
         cursor = connection.cursor()
         cursor.execute("; ".join(f"LISTEN {channel}" for channel in channels))
@@ -47,8 +45,6 @@ class LibpqNotifications:
 
 class AsyncpgNotifications:
     """An asyncpg connection that receives notifications with LISTEN. Its event loop runs only during a call."""
-
-    longest_pause_s = 0.02
 
     def __init__(self, connection: Any, channels: Channels) -> None:
         self._connection = connection

@@ -76,7 +76,6 @@ class DataVersion:
     """A connection that polls `PRAGMA data_version`. It detects commits, but not what they changed."""
 
     socket: int | None = None
-    longest_pause_s = 0.02
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
