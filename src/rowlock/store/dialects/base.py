@@ -346,16 +346,6 @@ class Dialect(ABC):
         """Return the versions that have pending jobs, each with the id of one such job."""
         return {JobVersion(row.job, row.fingerprint): row.id for row in fetch(conn, claim_queries.PENDING_VERSIONS)}
 
-    def upsert_known_jobs(self, conn: Connection, rows: Sequence[Mapping[str, str]], now: datetime) -> None:
-        """Upsert job versions (`pair`, `job`, `fingerprint`), and set their `announced_at` to `now`."""
-        # MySQL's drivers send all rows in one statement only if every value is a parameter.
-        statement = text(
-            "INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at)"
-            f" VALUES (:pair, :job, :fingerprint, :now) {self.or_update('pair', 'announced_at')}"
-        )
-        announced_at = self.to_db(now)
-        conn.execute(statement, [{**row, "now": announced_at} for row in rows])
-
     def jobs_of_version(self, version: JobVersion, sample_id: int) -> tuple[str, dict[str, Any]]:
         """Return FROM and WHERE for the pending jobs of an entry of `pending_versions`, and the parameters."""
         # Compare with the sample row. On SQLite, a name with invalid UTF-8 doesn't round-trip through Python.

@@ -37,8 +37,14 @@ def announce(conn: Connection, db: SqlContext, versions: Collection[JobVersion])
     rows = [
         {"pair": _key(version), "job": version.job, "fingerprint": version.fingerprint} for version in sorted(versions)
     ]
+    # MySQL's drivers send all rows in one statement only if every value is a parameter.
+    statement = text(
+        "INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at)"
+        f" VALUES (:pair, :job, :fingerprint, :now) {db.dialect.or_update('pair', 'announced_at')}"
+    )
     with db.transaction(conn):
-        db.dialect.upsert_known_jobs(conn, rows, database_now(conn, db))
+        now = db.dialect.to_db(database_now(conn, db))
+        conn.execute(statement, [{**row, "now": now} for row in rows])
 
 
 def block_unknown(
