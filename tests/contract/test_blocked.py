@@ -247,7 +247,7 @@ def test_undecodable_bytes_do_not_affect_other_jobs(migrated_database: Database,
         assert [record.id for record in jobs.db.run(fail_exhausted)] == [spent]
         assert [record.id for record in jobs.db.run(rescue)] == [held.id]
         known = {JobVersion("a", FINGERPRINT)}
-        jobs.db.run(unknown_versions, known, 0)
+        jobs.db.run(unknown_versions, known)
         moved = {record.id for record in jobs.db.run(block_unknown, known, 0)}
         assert moved == {"job": {*bad, held.id}, "fingerprint": {*bad, held.id}}.get(column, set())
 

@@ -78,15 +78,12 @@ def any_pending(db: SqlContext) -> Probe:
     return Probe([f"SELECT {db.dialect.scan_now(db)} {first}"])
 
 
-def unknown_versions(
-    conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int
-) -> set[JobVersion]:
-    """Return the versions of pending jobs that aren't in `known` and weren't announced within `unknown_ms`."""
+def unknown_versions(conn: Connection, db: SqlContext, known: Collection[JobVersion]) -> set[JobVersion]:
+    """Return the versions of pending jobs that aren't in `known` and weren't announced just now."""
     found = set(_not_known(conn, db, known))
     if not found:
         return found
-    since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
-    announced = announced_since(conn, since, inclusive=unknown_ms > 0)
+    announced = announced_since(conn, database_now(conn, db), inclusive=False)
     return {version for version in found if version not in announced}
 
 

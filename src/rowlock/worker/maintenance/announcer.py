@@ -97,7 +97,7 @@ class Announcer(Service):
         if not self._listed:
             await self._first_round()
             self._listed = True
-        found = await self.query(db.aread(unknown_versions, registry.versions, 0))
+        found = await self.query(db.aread(unknown_versions, registry.versions))
         await self._load_schemas(found)
         await self._learn(found)
         if unknown := {version.job for version in found if version not in registry.versions}:
