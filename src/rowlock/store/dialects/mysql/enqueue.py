@@ -115,28 +115,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 "so nothing was written. Raise the server's max_allowed_packet."
             )
 
-    def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
-        return self._active(conn, jobs, keys)
-
-    def find_between(self, conn: Connection, low: str, high: str) -> list[int]:
-        statement = f"SELECT id FROM rowlock_job {BY_KEY} WHERE active_key >= UNHEX(%s) AND active_key < UNHEX(%s)"
-        return list(conn.exec_driver_sql(statement, (low.encode().hex(), high.encode().hex())).scalars())
-
-    def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
-        if conn.get_isolation_level() != "SERIALIZABLE":
-            return self._active(conn, jobs, keys)
-        # Under SERIALIZABLE every read takes locks, so use NOWAIT to avoid blocking the caller's session.
-        own: Found = []
-        for key in keys:
-            try:
-                own += self._active(conn, jobs, [key], self.for_share)
-            except DBAPIError as error:
-                if server.code(error) not in server.LOCK_TIMEOUTS:
-                    raise
-        return own
-
-    @staticmethod
-    def _active(conn: Connection, jobs: Sequence[str], keys: Sequence[str], locking: str = "") -> Found:
+    def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str], locking: str = "") -> Found:
         found: Found = []
         at_once = max(1, MAX_VALUES // len(jobs))
         for part in batched(keys, at_once):
@@ -149,6 +128,23 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             # Decode the binary column. In an older character set, the text column would contain question marks.
             found += [KeyedJob(server.key_of(row.active_key), row.id, row.state) for row in rows]
         return found
+
+    def find_between(self, conn: Connection, low: str, high: str) -> list[int]:
+        statement = f"SELECT id FROM rowlock_job {BY_KEY} WHERE active_key >= UNHEX(%s) AND active_key < UNHEX(%s)"
+        return list(conn.exec_driver_sql(statement, (low.encode().hex(), high.encode().hex())).scalars())
+
+    def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+        if conn.get_isolation_level() != "SERIALIZABLE":
+            return self.find_active(conn, jobs, keys)
+        # Under SERIALIZABLE every read takes locks, so use NOWAIT to avoid blocking the caller's session.
+        own: Found = []
+        for key in keys:
+            try:
+                own += self.find_active(conn, jobs, [key], self.for_share)
+            except DBAPIError as error:
+                if server.code(error) not in server.LOCK_TIMEOUTS:
+                    raise
+        return own
 
     def find_recent(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
