@@ -76,10 +76,12 @@ def fenced(assignments: str, records: Records, now: str) -> tuple[str, tuple[Any
     return statement, (*values, *_owners(records, room, now))
 
 
+@lru_cache(maxsize=64)
 def fenced_each(assignments: str) -> str:
     """Build a lease-checked UPDATE for a single job, for use when jobs get different values."""
+    changes = re.sub(r"\{(\w+)\}", lambda match: ":rl_now" if match[1] == "now" else f":{match[1]}", assignments)
     return (
-        f"UPDATE rowlock_job AS t SET {_changes(assignments)}"
+        f"UPDATE rowlock_job AS t SET {changes}"
         " WHERE id = :id AND token = :token AND state = 'running' AND lease_expires_at > :rl_now"
     )
 
@@ -88,11 +90,6 @@ def fenced_each(assignments: str) -> str:
 def _marked(assignments: str) -> tuple[str, tuple[str, ...]]:
     """Return the assignments with `?` placeholders, and the parameter names in order."""
     return re.sub(r"\{\w+\}", "?", assignments), tuple(re.findall(r"\{(\w+)\}", assignments))
-
-
-@lru_cache(maxsize=64)
-def _changes(assignments: str) -> str:
-    return re.sub(r"\{(\w+)\}", lambda match: ":rl_now" if match[1] == "now" else f":{match[1]}", assignments)
 
 
 @lru_cache(maxsize=4)
