@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
-from functools import partial
+from operator import methodcaller
 from typing import Any, NamedTuple
 
 from rowlock.store.types import DialectContext
@@ -56,11 +56,7 @@ def disable_prepared_statements(connection: Any) -> None:
 def returns_row(connection: Any, statement: str) -> bool:
     """Run a SELECT on a DBAPI connection, and return whether it has a row. It leaves no prepared statement behind."""
     if hasattr(getattr(connection, "driver_connection", connection), "get_server_pid"):
-        return connection.run_async(partial(_execute, statement)) != "SELECT 0"
+        return connection.run_async(methodcaller("execute", statement)) != "SELECT 0"
     with closing(connection.cursor()) as cursor:
         cursor.execute(statement)
         return cursor.fetchone() is not None
-
-
-def _execute(statement: str, asyncpg: Any) -> Any:
-    return asyncpg.execute(statement)
