@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import IntegrityError
@@ -61,17 +60,12 @@ def valid_leases(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, st
     tokens = dict(pairs)
     found: set[int] = set()
     for part in batched(pairs, db.dialect.max_batch):
-        ids = [id_ for id_, _ in part]
-        found |= {row.id for row in _running(conn, db, ids) if tokens[row.id] == row.token}
+        statement = uncached(
+            f"SELECT id, token FROM rowlock_job WHERE id {db.dialect.in_ids([id_ for id_, _ in part])}"
+            f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.callers_now(db)}"
+        )
+        found |= {row.id for row in fetch(conn, statement, db.now_params()) if tokens[row.id] == row.token}
     return found
-
-
-def _running(conn: Connection, db: SqlContext, ids: list[int]) -> list[Any]:
-    statement = uncached(
-        f"SELECT id, token FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
-        f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.callers_now(db)}"
-    )
-    return list(conn.execute(statement, db.now_params()).all())
 
 
 def _extend(db: SqlContext) -> str:
