@@ -194,10 +194,6 @@ class Backlogs:
     is_behind: dict[tuple[str, str], bool] = field(default_factory=dict[tuple[str, str], bool])
     """Whether claims have to get past a backlog, by queue and id of their version set."""
 
-    def reset(self, versions: Mapping[JobVersion, int], read_at: datetime) -> None:
-        """Begin a new check."""
-        self.versions, self.is_behind, self.read_at = versions, {}, read_at
-
 
 class Claimed(NamedTuple):
     """One record that was claimed. Times are raw driver values, which `Dialect.from_db` converts."""

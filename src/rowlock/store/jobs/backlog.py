@@ -17,7 +17,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.version_sets import CHECK_EVERY, ensure_stored
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import JobVersion, Source
+from rowlock.store.types import Backlogs, JobVersion, Source
 
 MIN_BACKLOG = 200
 """The number of due jobs of unknown versions from which a queue's claims read by version."""
@@ -28,7 +28,7 @@ def prepared(conn: Connection, db: SqlContext, source: Source) -> Source:
     ensure_stored(conn, db, source.versions)
     seen, host_now = db.backlogs, db.clock.host_now()
     if seen.read_at is None or abs(host_now - seen.read_at) >= CHECK_EVERY:
-        seen.reset(db.dialect.pending_versions(conn), host_now)
+        seen = db.backlogs = Backlogs(host_now, db.dialect.pending_versions(conn))
     key = source.queue, source.versions.id
     if (is_behind := seen.is_behind.get(key)) is None:
         is_behind = seen.is_behind[key] = _is_behind_backlog(conn, db, source)
