@@ -55,9 +55,6 @@ class _Bound:
         self.outer = outer
         self.ended = False
 
-    def end(self) -> None:
-        self.ended = True
-
 
 class Binding:
     """The transactions that an application's writes can join. `of_handler` returns a transactional handler's."""
@@ -79,7 +76,7 @@ class Binding:
         try:
             yield
         finally:
-            bound.end()
+            bound.ended = True
             # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its original context. Also, a generator
             # can be closed inside another `bind` block, whose binding must stay.
             if self._variable.get() is bound:
