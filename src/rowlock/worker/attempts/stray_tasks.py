@@ -114,30 +114,17 @@ class _Factory:
     """The task factory of one event loop. It passes each task on to the factory that the loop had before."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._users = 0
-        self._previous: Any = loop.get_task_factory()
+        self.users = 0
+        self.previous: Any = loop.get_task_factory()
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> Any:
         context: contextvars.Context | None = options.get("context")
         attempt = current.get() if context is None else context.get(current)
         if attempt is not None and asyncio.iscoroutine(coro):
             coro = _contained(coro, attempt)
-        if self._previous is not None:
-            return self._previous(loop, coro, **options)
+        if self.previous is not None:
+            return self.previous(loop, coro, **options)
         return asyncio.Task(coro, loop=loop, **options)
-
-    def acquire(self) -> None:
-        self._users += 1
-
-    def release(self) -> bool:
-        """Return whether this was the last worker that used the factory."""
-        self._users -= 1
-        return self._users <= 0
-
-    def restore(self, loop: asyncio.AbstractEventLoop) -> None:
-        # If the application has since installed its own task factory, that factory calls ours, so leave both in place.
-        if loop.get_task_factory() is self:
-            loop.set_task_factory(self._previous)
 
 
 _factories: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Factory] = weakref.WeakKeyDictionary()
@@ -149,12 +136,17 @@ def install(loop: asyncio.AbstractEventLoop) -> None:
     if factory is None:
         factory = _factories[loop] = _Factory(loop)
         loop.set_task_factory(factory)
-    factory.acquire()
+    factory.users += 1
 
 
 def uninstall(loop: asyncio.AbstractEventLoop) -> None:
     """Give the loop its earlier factory back when its last worker has stopped."""
     factory = _factories.get(loop)
-    if factory is not None and factory.release():
+    if factory is None:
+        return
+    factory.users -= 1
+    if factory.users <= 0:
         del _factories[loop]
-        factory.restore(loop)
+        # If the application has since installed its own task factory, that factory calls ours, so leave both in place.
+        if loop.get_task_factory() is factory:
+            loop.set_task_factory(factory.previous)
