@@ -107,14 +107,12 @@ class JobRegistry:
         """The job names that the worker claims."""
         settings = app.settings.job
         largest = timedelta(milliseconds=settings.lease_max_ms)
-        self.backoff = backoff = Backoff(
-            timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
-        )
+        self.backoff = backoff = settings.backoff
         self.specs = ByVersion[tuple[str, str], JobHandler]()
         self.names: dict[str, Job[Any, Any]] = {}
         for job in self.jobs:
             lease = largest if largest_lease else lease_of(job, app.settings, db)
-            overrun_s = (job.overrun or _overrun(settings.overrun_ms) or lease).total_seconds()
+            overrun_s = (job.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease).total_seconds()
             for name in job._names:
                 self.names[name] = job
                 for fingerprint in job._fingerprints:
@@ -303,10 +301,6 @@ class KnownVersions(Mapping[JobVersion, Known]):
 
     def __len__(self) -> int:
         return len(self._versions)
-
-
-def _overrun(milliseconds: int | None) -> timedelta | None:
-    return None if milliseconds is None else timedelta(milliseconds=milliseconds)
 
 
 def served_databases(app: AppView) -> dict[str, Database]:
