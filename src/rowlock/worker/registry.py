@@ -63,15 +63,11 @@ class JobHandler(HandlerSpec):
         self.transactional = job.transactional
         self.in_process = job.executor == "process"
         self.leased = True
+        self.has_plain_success = not job.drop_arguments
         self.backoff = backoff
         self.lease_s = lease.total_seconds()
         self.overrun_s = overrun_s
         self.decode = _decoder(job, fingerprint)
-
-    @property
-    def has_plain_success(self) -> bool:
-        """Whether a success changes only the job's state."""
-        return not self.job.drop_arguments
 
     def arguments_of(self, input: Any) -> Mapping[str, Any]:
         """Return the decoded arguments by name."""

@@ -47,11 +47,8 @@ class HandlerSpec:
     overrun_s: float
     decode: Callable[[Any], Any]
     """Decodes a stored payload into the handler's input. Raises `CorruptPayload`, or any error from user code."""
-
-    @property
-    def has_plain_success(self) -> bool:
-        """Whether the settlement of a handler that returned nothing can skip the registry's `decide`."""
-        return True
+    has_plain_success = True
+    """Whether the settlement of a handler that returned nothing can skip the registry's `decide`."""
 
     def open_steps(self, running: RunningJob) -> AttemptSteps:
         """Return the steps of an attempt. Only jobs have any."""
