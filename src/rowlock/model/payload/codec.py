@@ -8,7 +8,7 @@ Errors name a path and a rule, never a value.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar, get_origin, overload
+from typing import Any, Generic, TypeVar, get_origin
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -136,14 +136,6 @@ def bytes_of(payload: Any) -> bytes:
 _compiled: WeakValueDictionary[Any, WireType[Any]] = WeakValueDictionary()
 
 
-@overload
-def wire_type(
-    tp: type[T], *, where: str, localns: Mapping[str, Any] | None = None, open_models: bool = False
-) -> WireType[T]: ...
-@overload
-def wire_type(
-    tp: Any, *, where: str, localns: Mapping[str, Any] | None = None, open_models: bool = False
-) -> WireType[Any]: ...
 def wire_type(
     tp: Any, *, where: str, localns: Mapping[str, Any] | None = None, open_models: bool = False
 ) -> WireType[Any]:
