@@ -7,9 +7,7 @@ from datetime import datetime
 
 from rowlock.errors import ArgumentError
 from rowlock.model.error_text import clean_summary
-from rowlock.model.validation import check_int, shown
-
-MAX_BIGINT = 2**63 - 1
+from rowlock.model.validation import MAX_ID, check_int, shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +27,9 @@ class Progress:
 
 def checked_progress(done: int, total: int | None, note: str | None) -> Progress:
     """Validate a progress report, and sanitize its note. Raises `ArgumentError`."""
-    check_int(done, what="ctx.progress: `done`", low=0, high=MAX_BIGINT, error_class=ArgumentError)
+    check_int(done, what="ctx.progress: `done`", low=0, high=MAX_ID, error_class=ArgumentError)
     if total is not None:
-        check_int(total, what="ctx.progress: `total`", low=0, high=MAX_BIGINT, error_class=ArgumentError)
+        check_int(total, what="ctx.progress: `total`", low=0, high=MAX_ID, error_class=ArgumentError)
     if note is not None and not isinstance(note, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
         raise ArgumentError(f"ctx.progress: `note` must be a str, not {shown(note)}.")
     return Progress(done, total, None if note is None else clean_summary(note))
