@@ -281,5 +281,5 @@ def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
 
 def _headers_text(value: object) -> str | None:
     """Validate the headers. Return JSON, or None without headers. Raises ArgumentError."""
-    headers = check_headers(value, what="headers", error_class=ArgumentError)
+    headers = check_headers(value, what="headers")
     return json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None

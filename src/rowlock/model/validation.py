@@ -1,6 +1,6 @@
 """Checks of single values that a user gives, shared by declarations, enqueues and operations.
 
-Each check takes a message prefix (`what`) and the exception class to raise (`error_class`).
+Each check takes a message prefix (`what`), and most take the exception class to raise (`error_class`).
 """
 
 from __future__ import annotations
@@ -163,29 +163,29 @@ class Options:
         return value
 
 
-def check_headers(value: object, *, what: str, error_class: ErrorClass = ArgumentError) -> dict[str, str]:
+def check_headers(value: object, *, what: str) -> dict[str, str]:
     """Check a small mapping of strings to strings: at most 32 entries and 8 KiB, without NUL and lone surrogates."""
     if not isinstance(value, Mapping):
-        raise error_class(f"{what} is {shown(value)}, not a mapping. Pass a dict of strings.")
+        raise ArgumentError(f"{what} is {shown(value)}, not a mapping. Pass a dict of strings.")
     headers = dict(cast("Mapping[str, str]", value))
     parts = [*headers, *headers.values()]
     for part in parts:
         if not isinstance(part, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise error_class(f"{what} has {shown(part)} in it, but names and values must be str.")
+            raise ArgumentError(f"{what} has {shown(part)} in it, but names and values must be str.")
     if "" in headers:
-        raise error_class(f"{what} has a header with an empty name. Add a name, or remove the header.")
+        raise ArgumentError(f"{what} has a header with an empty name. Add a name, or remove the header.")
     if any("\0" in part for part in parts):
-        raise error_class(f"{what} has a NUL character in it. Remove it.")
+        raise ArgumentError(f"{what} has a NUL character in it. Remove it.")
     try:
         size = sum(len(part.encode()) for part in parts)
     except UnicodeEncodeError:
-        raise error_class(f"{what} has a lone surrogate in it, which UTF-8 can't store. Remove it.") from None
+        raise ArgumentError(f"{what} has a lone surrogate in it, which UTF-8 can't store. Remove it.") from None
     if len(headers) > HEADERS_MAX:
-        raise error_class(
+        raise ArgumentError(
             f"{what} has {len(headers)} entries, more than {HEADERS_MAX}. Put the data in the job's arguments."
         )
     if size > HEADERS_BYTES:
-        raise error_class(
+        raise ArgumentError(
             f"{what} has {size:,} bytes, more than {HEADERS_BYTES:,}. Put the data in the job's arguments."
         )
     return headers
