@@ -347,7 +347,7 @@ def test_a_handler_takes_nothing_an_input_a_context_or_both(kind: str, text: str
     # contract: J3
     job = declared(text.replace("def handler", f"{kind}def handler"))
     assert job._parameters.call(lambda *args: args, dict.fromkeys(job._parameters.names, "input"), "ctx") == arguments
-    assert job._wants_context == ("ctx" in arguments)
+    assert (job._parameters.context is not None) == ("ctx" in arguments)
     assert job._is_async == bool(kind)
 
 
@@ -551,7 +551,7 @@ def test_a_decorated_handler_is_read_through_its_wrapper(jobs: JobGroup) -> None
     @traced
     def job(ctx: Context, input: Publish) -> None: ...
 
-    assert (job._caller(100)({"input": 1}, 2), job._wants_context, job._is_async) == (None, True, False)
+    assert (job._caller(100)({"input": 1}, 2), bool(job._parameters.context), job._is_async) == (None, True, False)
 
     async def later(input: Publish) -> None: ...
 

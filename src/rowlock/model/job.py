@@ -652,10 +652,6 @@ class Job(ConfiguredJob[P, H]):
         """False if the handler lives in another program."""
         return self._handler is not None
 
-    @property
-    def _wants_context(self) -> bool:
-        return self._parameters.context is not None
-
     @contextmanager
     def _override_handler(self, handler: Any) -> Generator[None]:
         """Replace the handler for workers that are created during the block. Only the test kit uses this."""

@@ -59,7 +59,7 @@ class JobHandler(HandlerSpec):
         self.name = job.name
         self.handler = job._caller(payload_max)
         self.is_async = job._is_async
-        self.wants_context = job._wants_context
+        self.wants_context = job._parameters.context is not None
         self.transactional = job.transactional
         self.in_process = job.executor == "process"
         self.leased = True
