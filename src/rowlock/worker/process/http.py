@@ -9,6 +9,7 @@ import importlib.util
 import socket
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from operator import attrgetter
 from time import monotonic
 from typing import Any
 
@@ -30,9 +31,7 @@ def application(http: HttpSettings, origin: str) -> Any:
         raise StartRefused(f"{where}, but uvicorn is not installed. Run pip install 'rowlock[http]'.")
     module, _, path = (http.app or "").partition(":")
     try:
-        found: Any = importlib.import_module(module)
-        for name in path.split("."):
-            found = getattr(found, name)
+        found = attrgetter(path)(importlib.import_module(module))
     except Exception as error:
         why = str(error) if isinstance(error, ImportError | AttributeError) else describe_error(error)
         raise StartRefused(
