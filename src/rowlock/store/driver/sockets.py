@@ -51,11 +51,8 @@ def socket_of(raw: Any) -> Generator[socket.socket]:
 
 def shut(raw: Any) -> None:
     """Shut down the socket of a driver's connection, from any thread. Do nothing if it is closed."""
-    try:
-        with socket_of(raw) as link:
-            link.shutdown(socket.SHUT_RDWR)
-    except Exception:  # noqa: BLE001 - it is closed already
-        return
+    with suppress(Exception), socket_of(raw) as link:  # it may be closed already
+        link.shutdown(socket.SHUT_RDWR)
 
 
 def shut_all(of_user: object) -> None:

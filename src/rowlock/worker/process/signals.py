@@ -96,10 +96,8 @@ class Signals:
             raise SystemExit(0)  # nothing is claimed yet, so just abort the imports
         # Call this directly, because a job's handler may be blocking the event loop.
         self._at_once()
-        try:
+        with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._soon)
-        except RuntimeError:
-            return
 
 
 def announce_stop(what: str, *, hint: bool = True) -> None:
