@@ -127,10 +127,10 @@ class Events:
                 "rescued", *about, state=record.state, database=database, is_row=is_row, attempt_id=record.token
             )
             if rescued:
-                series.count_rescued()
+                series.rescued += 1
                 self.emit(event)
             if record.state is State.BLOCKED:
-                series.count_blocked(str(record.category))
+                series.blocked[str(record.category)] += 1
             elif record.state is not State.PENDING:
                 outcome = "exhausted" if record.state is State.DEAD else str(record.category)
                 series.count_settled(outcome)
