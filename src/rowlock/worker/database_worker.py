@@ -126,9 +126,9 @@ class DatabaseWorker:
 
         def learned() -> None:
             for queue, source in sources.items():
-                source.use(registry.source(queue))
+                source.source = registry.source(queue)
                 for each, its_source in zip(split.get(queue, ()), registry.split_sources(queue), strict=False):
-                    each.use(its_source)
+                    each.source = its_source
             self.wake()
 
         table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues
