@@ -126,9 +126,9 @@ class DatabaseWorker:
 
         def learned() -> None:
             for queue, source in sources.items():
-                source.source = registry.source(queue)
+                source.use(registry.source(queue))
                 for each, its_source in zip(split.get(queue, ()), registry.split_sources(queue), strict=False):
-                    each.source = its_source
+                    each.use(its_source)
             self.wake()
 
         table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues

@@ -143,7 +143,7 @@ class ExhaustedRows(Service):
     async def work(self) -> float:
         """Process one batch. Return 0 if more rows may remain."""
         found = await self._fail_exhausted(MAX_EXHAUSTED)
-        self.health.answered = True
+        self.health.record_success()
         if found:
             log.warning("%s: gave up on %s with no attempts left", self._name, counted(len(found), "row"))
             self._resources.events.emit_moved(found, self.db.name, self._resources.tally, is_row=True)

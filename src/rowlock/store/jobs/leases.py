@@ -36,7 +36,10 @@ class JobLeases:
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        """The worker replaces it when it has learned more job versions."""
+
+    def use(self, source: Source) -> None:
+        """Claim from `source` from now on, because the worker has learned more job versions."""
+        self.source = source
 
     @property
     def lease_range_s(self) -> tuple[float, float]:

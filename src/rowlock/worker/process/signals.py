@@ -37,7 +37,7 @@ class Signals:
 
     def __init__(self) -> None:
         self.installed = False
-        self.is_supervised = False
+        self._is_supervised = False
         """Whether a supervisor runs this process.
 
         If so, a second signal is ignored, because the supervisor and systemd may each send a signal.
@@ -48,6 +48,10 @@ class Signals:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._at_once: Callable[[], None] = lambda: None
         self._soon: Callable[[], None] = lambda: None
+
+    def mark_supervised(self, supervised: bool) -> None:
+        """Record whether a supervisor runs this process, and so decides when it must exit immediately."""
+        self._is_supervised = supervised
 
     def install(self) -> None:
         """Handle both signals. Call this on the main thread. A second call does nothing."""
@@ -73,7 +77,7 @@ class Signals:
         """Ignore a first signal from here on: the work is over, and the exit code is known."""
         self._finished = True
         # Python removes signal handlers during exit, when the supervisor may still send a signal.
-        if self.is_supervised:
+        if self._is_supervised:
             for number in HANDLED:
                 signal.signal(number, signal.SIG_IGN)
 
@@ -81,7 +85,7 @@ class Signals:
         now = time.monotonic()
         if self._count == 0:
             self._first = (number, now)
-        elif self.is_supervised or (self._first[0] == number and now - self._first[1] < DUPLICATE_SIGNAL_S):
+        elif self._is_supervised or (self._first[0] == number and now - self._first[1] < DUPLICATE_SIGNAL_S):
             return
         self._count += 1
         if self._count > 1:

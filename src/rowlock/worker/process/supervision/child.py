@@ -75,7 +75,7 @@ class Supervised:
         self._reporter: Reporter | None = None
         self._counts = False
         self._send_lock = threading.RLock()
-        SIGNALS.is_supervised = True
+        SIGNALS.mark_supervised(True)
         self._send(IMPORTED)
         threading.Thread(target=self._watch, name="rowlock-supervised", daemon=True).start()
 
@@ -123,7 +123,7 @@ class Supervised:
                 self._send(f"{REPLACE}{reason}")
         if not SIGNALS.received:
             os.kill(os.getpid(), signal.SIGTERM)
-        SIGNALS.is_supervised = False
+        SIGNALS.mark_supervised(False)
         # Force an exit after a timeout. Signals to the dead supervisor's terminal or process group don't reach this
         # process.
         sleep(self._shutdown_s + ORPHAN_S)
