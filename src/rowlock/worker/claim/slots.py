@@ -299,7 +299,7 @@ class Slots:
             waits_for = "its compensations" if result is SettleResult.COMPENSATING else waits_for
             self._emit("settled", attempt, outcome, state=state, waits_for=waits_for)
         if state is State.BLOCKED:
-            attempt.series.blocked[str(settlement.category)] += 1
+            attempt.series.count_blocked(str(settlement.category))
         if state is State.DEAD or state is State.BLOCKED:
             event = self._event(state.value, attempt, settlement.category, state=state, error=cause.error)
             self.resources.events.gave_up(event, settlement.summary, logged=cause.logged)
@@ -344,7 +344,7 @@ class Slots:
         ran_leased = attempt.begun is not None and attempt.spec.leased
         expired = ran_leased and monotonic() - attempt.renewed_at >= attempt.lease_s
         reports.log_lost(self.db, attempt.record, expired=expired)
-        attempt.series.lost += 1
+        attempt.series.count_lost()
         if self.resources.events.wanted("lost"):
             self._emit("lost", attempt)
 

@@ -127,10 +127,10 @@ class Events:
                 "rescued", *about, state=record.state, database=database, is_row=is_row, attempt_id=record.token
             )
             if rescued:
-                series.rescued += 1
+                series.count_rescued()
                 self.emit(event)
             if record.state is State.BLOCKED:
-                series.blocked[str(record.category)] += 1
+                series.count_blocked(str(record.category))
             elif record.state is not State.PENDING:
                 outcome = "exhausted" if record.state is State.DEAD else str(record.category)
                 series.count_settled(outcome)

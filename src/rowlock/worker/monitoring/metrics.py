@@ -119,6 +119,18 @@ class Series:
         self.settled[outcome] += 1
         self.retried_errors += has_error and outcome == "retried"
 
+    def count_blocked(self, category: str) -> None:
+        """Count a blocked job."""
+        self.blocked[category] += 1
+
+    def count_lost(self) -> None:
+        """Count an attempt that lost its lease or lock."""
+        self.lost += 1
+
+    def count_rescued(self) -> None:
+        """Count a job that was recovered from a lost worker."""
+        self.rescued += 1
+
     def add(self, other: Series) -> None:
         """Add the counts of another series."""
         for name in ("enqueued", "duplicates", "claimed", "lost", "rescued", "retried_errors"):
