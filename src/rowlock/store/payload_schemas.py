@@ -90,7 +90,7 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
     except (RowlockError, SQLAlchemyError) as error:
         if caller is None and (not isinstance(error, DBAPIError) or db.dialect.errors.is_lock_timeout(error)):
             raise  # the job's INSERT would only fail the same way, after another wait
-        db.save_schemas_after = monotonic() + RETRY_S
+        db.pause_schema_saves(RETRY_S)
         log.warning(
             "database %r: can't write to rowlock_payload_schema (%s). Jobs are still enqueued, but a worker with a "
             "changed signature can't run them yet. Check the database user's permissions.",

@@ -143,6 +143,14 @@ class SqlContext:
     def _lock_timeout_ms(self) -> int:
         return self.wait_ms
 
+    def pause_schema_saves(self, seconds: float) -> None:
+        """Keep enqueues from storing payload schemas for this long."""
+        self.save_schemas_after = monotonic() + seconds
+
+    def pause_limited_claims(self, seconds: float) -> None:
+        """Keep claims from waiting for the limit lock for this long."""
+        self.skip_limit_lock_until = monotonic() + seconds
+
     def polls_wait_lists(self, queue: str) -> bool:
         """Return whether this queue's polls read wait lists. If not, a recent one has found none."""
         return monotonic() >= self.skip_wait_lists_until.get(queue, 0.0)

@@ -64,7 +64,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
     except DBAPIError as error:
         # The lock's holder has stalled, so don't wait for it again on every claim.
         if db.dialect.errors.is_lock_timeout(error):
-            db.skip_limit_lock_until = monotonic() + SKIP_LOCK_S
+            db.pause_limited_claims(SKIP_LOCK_S)
         if db.in_transaction(conn) or not db.dialect.errors.is_transient(error):
             raise
         return []
