@@ -55,6 +55,9 @@ class _Bound:
         self.outer = outer
         self.ended = False
 
+    def end(self) -> None:
+        self.ended = True
+
 
 class Binding:
     """The transactions that an application's writes can join. `of_handler` returns a transactional handler's."""
@@ -76,7 +79,7 @@ class Binding:
         try:
             yield
         finally:
-            bound.ended = True
+            bound.end()
             # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its original context. Also, a generator
             # can be closed inside another `bind` block, whose binding must stay.
             if self._variable.get() is bound:
