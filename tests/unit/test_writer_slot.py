@@ -32,7 +32,7 @@ def test_the_write_lock_is_free_between_two_handlers(
     monkeypatch.setattr("rowlock.worker.claim.transaction_slots.monotonic", lambda: now[0])
     here, elsewhere, source = FileLock(tmp_path / "place"), FileLock(tmp_path / "place"), object()
     alone = WriterSlot(here, source, source)  # type: ignore[arg-type]
-    alone.on_free = lambda: woken.append("wake")
+    alone.on_free(lambda: woken.append("wake"))
     assert alone.take()
     assert not elsewhere.take()
     now[0] += took_s

@@ -163,7 +163,7 @@ class DatabaseWorker:
                 jobs=source,
             )
             if writer is not None:
-                writer.on_free = producer.call
+                writer.on_free(producer.call)
             self.producers.append(producer)
             self._job_claimers[producer] = claimer
         renewal = RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments)

@@ -45,7 +45,7 @@ class WorkerResources:
         self.events = events
         self.health = health
         self.shortage = Shortage(health)
-        threads.on_shortage = self.shortage.report
+        threads.on_shortage(self.shortage.report)
         self.max_memory_mb = max_memory_mb
         """The memory limit at which a handler process is replaced."""
         self.tally = tally or Tally()

@@ -94,8 +94,11 @@ class Threads:
         self._threads: list[threading.Thread] = []
         self._done: deque[Work] = deque()
         self._wakeup_scheduled = False
-        self.on_shortage: Callable[[BaseException], None] = lambda _: None
-        """Called whenever the system refuses a new thread."""
+        self._on_shortage: Callable[[BaseException], None] = lambda _: None
+
+    def on_shortage(self, callback: Callable[[BaseException], None]) -> None:
+        """Call `callback` whenever the system refuses a new thread."""
+        self._on_shortage = callback
 
     def submit(self, work: Work) -> bool:
         """Hand `work` to an idle thread, or to a new one. Call this only on the loop's thread.
@@ -107,7 +110,7 @@ class Threads:
             try:
                 self.grow()
             except (RuntimeError, MemoryError) as error:
-                self.on_shortage(error)
+                self._on_shortage(error)
                 return False
         self._busy += 1
         self._queue.put(work)

@@ -81,7 +81,7 @@ class SubscriptionWorker:
         if self.renewal is not None:
             self.producer.can_renew = self.renewal.is_connected
         if isinstance(claimer, WriterClaimer):
-            claimer.writer.on_free = self.producer.call
+            claimer.writer.on_free(self.producer.call)
         self.slots.settler.on_written = self.producer.on_capacity
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""

@@ -80,8 +80,7 @@ class WriterSlot:
         self.others = others
         self.token: str | None = None
         """The token of the record whose handler holds the slot."""
-        self.on_free: Callable[[], None] = lambda: None
-        """Called whenever the writer slot becomes free."""
+        self._on_free: Callable[[], None] = lambda: None
         self.skip_others_until = 0.0
         """The monotonic time until which claims skip non-transactional jobs."""
         self.goes_first_at = math.inf
@@ -90,6 +89,10 @@ class WriterSlot:
         self._file_lock = file_lock
         self._since = 0.0
         self._gap: asyncio.TimerHandle | None = None
+
+    def on_free(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the writer slot becomes free."""
+        self._on_free = callback
 
     def take(self) -> bool:
         """Try to acquire the slot without blocking. All processes share it."""
@@ -139,7 +142,7 @@ class WriterSlot:
     def _free(self) -> None:
         self._gap = None
         self._file_lock.release()
-        self.on_free()
+        self._on_free()
 
 
 class WriterClaimer:
