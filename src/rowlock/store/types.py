@@ -194,10 +194,6 @@ class Backlogs:
     is_behind: dict[tuple[str, str], bool] = field(default_factory=dict[tuple[str, str], bool])
     """Whether claims have to get past a backlog, by queue and id of their version set."""
 
-    def reset(self, versions: Mapping[JobVersion, int], read_at: datetime) -> None:
-        """Begin a new check."""
-        self.versions, self.is_behind, self.read_at = versions, {}, read_at
-
 
 class Claimed(NamedTuple):
     """One record that was claimed. Times are raw driver values, which `Dialect.from_db` converts."""
@@ -341,14 +337,12 @@ WHOLE = "whole"
 PARAMETERS = {
     "lease_ms": "bigint",
     "delay_ms": "bigint",
-    "at": "instant",
-    "refund": "integer",
-    "back": "integer",
+    "at": "timestamptz",
     "category": "text",
     "klass": "text",
     "summary": "text",
 }
-"""The per-job placeholders allowed in the SET clause of `fenced_update`, with their SQL types."""
+"""The per-job placeholders allowed in the SET clause of `fenced_update`, with PostgreSQL's types."""
 
 IS_CANCELLED = "((SELECT k.job_id FROM rowlock_cancel k WHERE k.job_id = t.id) IS NOT NULL)"
 """SQL that is true if the job `t` has a cancel request. It is a primary key lookup.
@@ -365,8 +359,6 @@ class IndexHints:
 
     by_state: Mapping[str, str] = field(default_factory=dict[str, str])
     by_id: str = ""
-    by_name: str = ""
-    """A template that forces the index `{index}` of any table. Empty if a locking read needs no hint."""
     partial: bool = True
     """Whether the database supports partial indexes."""
     repeats: bool = False
@@ -458,8 +450,6 @@ class Signals(Protocol):
 
     socket: int | None
     """The file descriptor that becomes readable on a notification. If None, call `poll` periodically."""
-    longest_pause_s: float
-    """The max interval between calls of `poll` when there is no socket."""
 
     def poll(self) -> Collection[Notification] | None:
         """Return the queues notified since the last call, or None for any queue. This never blocks.

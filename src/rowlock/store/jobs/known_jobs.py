@@ -37,8 +37,14 @@ def announce(conn: Connection, db: SqlContext, versions: Collection[JobVersion])
     rows = [
         {"pair": _key(version), "job": version.job, "fingerprint": version.fingerprint} for version in sorted(versions)
     ]
+    # MySQL's drivers send all rows in one statement only if every value is a parameter.
+    statement = text(
+        "INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at)"
+        f" VALUES (:pair, :job, :fingerprint, :now) {db.dialect.or_update('pair', 'announced_at')}"
+    )
     with db.transaction(conn):
-        db.dialect.upsert_known_jobs(conn, rows, database_now(conn, db))
+        now = db.dialect.to_db(database_now(conn, db))
+        conn.execute(statement, [{**row, "now": now} for row in rows])
 
 
 def block_unknown(
@@ -72,15 +78,12 @@ def any_pending(db: SqlContext) -> Probe:
     return Probe([f"SELECT {db.dialect.scan_now(db)} {first}"])
 
 
-def unknown_versions(
-    conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int
-) -> set[JobVersion]:
-    """Return the versions of pending jobs that aren't in `known` and weren't announced within `unknown_ms`."""
+def unknown_versions(conn: Connection, db: SqlContext, known: Collection[JobVersion]) -> set[JobVersion]:
+    """Return the versions of pending jobs that aren't in `known` and weren't announced just now."""
     found = set(_not_known(conn, db, known))
     if not found:
         return found
-    since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
-    announced = announced_since(conn, since, inclusive=unknown_ms > 0)
+    announced = announced_since(conn, database_now(conn, db), inclusive=False)
     return {version for version in found if version not in announced}
 
 

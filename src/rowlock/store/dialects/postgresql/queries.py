@@ -11,7 +11,6 @@ from rowlock.model.suspects import Admit
 from rowlock.store.dialects.claim_queries import BY_VERSION, LEASE_MS, NOT_PAUSED, VERSIONS, pending, runnable
 from rowlock.store.types import HOLDS_KEY, IS_CANCELLED, LIMITED, PARAMETERS, READY, UNPARK, NewJob, Records
 
-_TYPES = {"instant": "timestamptz"}
 Ending = Callable[[str, str], str]
 """A function that builds the last part of a claim statement. The default is `_start`."""
 
@@ -103,11 +102,6 @@ WITH claimed AS ({claim}), settled AS ({settle})
 SELECT claimed.*, ARRAY(SELECT id FROM settled) AS settled FROM (SELECT 1) one LEFT JOIN claimed ON true"""
 
 
-def type_of(name: str) -> str:
-    """Return PostgreSQL's type for a value of `PARAMETERS`."""
-    return _TYPES.get(PARAMETERS[name], PARAMETERS[name])
-
-
 def values_of(assignments: str, records: Records) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Return the parameters of a fenced update, and the names of those that are arrays because their values differ."""
     params: dict[str, Any] = {"ids": [each["id"] for each in records], "tokens": [each["token"] for each in records]}
@@ -128,7 +122,7 @@ def set_clause(assignments: str, now: str, varying: tuple[str, ...]) -> str:
         name = match[1]
         if name == "now":
             return now
-        kind = type_of(name)
+        kind = PARAMETERS[name]
         if name in varying:
             return f"(CAST(:{name} AS {kind}[]))[array_position(CAST(:ids AS bigint[]), t.id)]"
         return f"CAST(:{name} AS {kind})"
@@ -160,7 +154,7 @@ RETURNING t.id"""
 
 
 _INSERT = """
-INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
+INSERT INTO {table} (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, nonce, created_at, expires_at{more})"""
 ON_KEY_CONFLICT = f"""
     ON CONFLICT (job, key) WHERE {HOLDS_KEY} AND key IS NOT NULL DO NOTHING"""
@@ -202,7 +196,7 @@ def insert_one(now: str, given: tuple[str, ...], exact: bool, extras: bool, chec
     value = {name: f"CAST({f':{name}' if name in given else 'NULL'} AS {kind})" for name, kind in _ROW_TYPES.items()}
     columns, values = _extras(value) if extras else ("", "")
     where = _IF_SAME_TABLES if checked_table else ""
-    return f"""{_INSERT.format(more=columns).replace("rowlock_job", checked_table or "rowlock_job")}
+    return f"""{_INSERT.format(table=checked_table or "rowlock_job", more=columns)}
 SELECT  :job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
         CAST(:nonce AS text), {now},
@@ -215,7 +209,7 @@ def insert_many(now: str, varying: tuple[str, ...], exact: bool, extras: bool) -
     value = {name: f"r.{name}" if name in varying else f"CAST(:{name} AS {kind})" for name, kind in _ROW_TYPES.items()}
     arrays = ", ".join(f"CAST(CAST(:{name} AS text) AS {_ROW_TYPES.get(name, 'text')}[])" for name in varying)
     columns, values = _extras(value) if extras else ("", "")
-    return f"""{_INSERT.format(more=columns)}
+    return f"""{_INSERT.format(table="rowlock_job", more=columns)}
 SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["key"]}, {value["queue"]},
        {value["priority"]}, 'pending', {_due(value["run_at"], value["delay_ms"], now, exact)}, 0,
        CAST(:max_attempts AS integer), CAST(:timeout_ms AS integer), {value["headers"]}, r.nonce, {now},
