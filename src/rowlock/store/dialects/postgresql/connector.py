@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
-from rowlock.store.dialects.postgresql import cancel_requests, connecting
+from rowlock.store.dialects.postgresql import connecting, statement_cancels
 from rowlock.store.dialects.postgresql.session import (
     disable_prepared_statements,
     returns_row,
@@ -142,7 +142,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
         set_in_session(connection, db, "SELECT 1")
 
     def allow_cancel_requests(self, connection: Any, *, allowed: bool) -> None:
-        cancel_requests.allow(connection, allowed=allowed)
+        statement_cancels.allow(connection, allowed=allowed)
 
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
         statements = [
