@@ -12,7 +12,7 @@ from typing import Any
 
 from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
 from rowlock.features.queue_tables.lock_sessions.suspects import Suspects
-from rowlock.features.queue_tables.sql.lock_source import LockSource
+from rowlock.features.queue_tables.sql.lock_session import LockSource
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, MovedJob, Peek
 from rowlock.worker.claim.slots import Slots

@@ -9,8 +9,12 @@ from typing import TypeVar
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from rowlock.features.queue_tables.sql.lock_session import LockSession, aopen_lock_session, open_lock_session
-from rowlock.features.queue_tables.sql.lock_source import LockSource
+from rowlock.features.queue_tables.sql.lock_session import (
+    LockSession,
+    LockSource,
+    aopen_lock_session,
+    open_lock_session,
+)
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import Admit
 from rowlock.store.connections import engines

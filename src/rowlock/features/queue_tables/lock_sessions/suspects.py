@@ -10,7 +10,7 @@ from typing import Any
 from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
 from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql import start_log
-from rowlock.features.queue_tables.sql.lock_source import LockSource
+from rowlock.features.queue_tables.sql.lock_session import LockSource
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
 from rowlock.model.log import log
 from rowlock.model.settlement import ErrorCategory, Settlement, State

@@ -16,8 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_keys import release_keys
+from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.features.queue_tables.sql.lock_source import LockSource
+from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.model.log import log
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.store.connections import engines
@@ -29,6 +30,9 @@ from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import JOINED, Claimed, MovedJob, SettleResult
+
+LockSource = RowLockedRows | AdvisoryLockedRows
+"""A table whose records are locked and settled on the same connection."""
 
 SESSION_ID_KEY = "rowlock_session"
 """The `Connection.info` key for the server's session id."""
