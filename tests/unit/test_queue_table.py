@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from datetime import datetime
 from typing import Any
 
@@ -13,7 +14,6 @@ from sqlalchemy.types import TypeDecorator
 
 from rowlock import AdvisoryLock, Lease, QueueTable, RowLock
 from rowlock.errors import DeclarationError
-from rowlock.features.queue_tables.model.roles import ROLES
 
 
 class Base(DeclarativeBase):
@@ -65,7 +65,8 @@ def test_every_role_can_be_given_in_each_way() -> None:
         "payload": "body",
         "partition": "account",
     }
-    assert tuple(names) == ROLES
+    others = {"table", "status_words", "claim", "attempt_from"}
+    assert names.keys() == inspect.signature(QueueTable).parameters.keys() - others
     attributes: dict[str, Any] = {
         role: getattr(Mail, "text" if name == "body" else name) for role, name in names.items()
     }

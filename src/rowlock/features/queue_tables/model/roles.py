@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy import Column, Table
@@ -17,33 +17,16 @@ if TYPE_CHECKING:
 
     ColumnName: TypeAlias = str | Column[Any] | QueryableAttribute[Any]
 
-Role: TypeAlias = Literal[
-    "id",
-    "group",
-    "priority",
-    "run_at",
-    "attempt",
-    "processed_at",
-    "status",
-    "lease",
-    "token",
-    "headers",
-    "payload",
-    "partition",
-]
-ROLES: tuple[Role, ...] = get_args(Role)
-
 
 def read_roles(
-    described: object, table: Table[Any], given: Mapping[Role, ColumnName | None], *, what: str
+    described: object, table: Table[Any], given: Mapping[str, ColumnName | None], *, what: str
 ) -> dict[str, Column[Any]]:
-    """Return the columns by role, in the order of `ROLES`.
+    """Return the columns by role.
 
     `described` is the model or table that the user gave, and `what` begins each message. Raises `DeclarationError`.
     """
     roles: dict[str, Column[Any]] = {}
-    for role in ROLES:
-        name = given.get(role)
+    for role, name in given.items():
         if name is None:
             continue
         column = column_of(described, table, name, what=f"{what}: {role}")
@@ -82,7 +65,7 @@ def check_lease_columns(claim: Form, roles: Mapping[str, Column[Any]], *, what: 
             )
 
 
-def _check_type(role: Role, column: Column[Any], *, what: str) -> None:
+def _check_type(role: str, column: Column[Any], *, what: str) -> None:
     if role in ("run_at", "processed_at", "lease") and not holds_instants(column):
         needed = "timestamps. Use a column of type DateTime."
     elif role in ("attempt", "priority") and not holds_integers(column):
