@@ -28,7 +28,11 @@ def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[A
         {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
         for id_, place in sorted(places.items(), key=lambda each: each[1])
     ]
-    table_dialect(db).note_starts(conn, db, rows)
+    now = db.dialect.now(db)
+    values = ", ".join(f"(:place{n}, :source{n}, :row_id{n}, 1, {now})" for n in range(len(rows)))
+    params = {f"{name}{n}": value for n, row in enumerate(rows) for name, value in row.items()}
+    insert = f"INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at) VALUES {values}"
+    conn.execute(text(f"{insert} {table_dialect(db).or_count_start(now)}"), params | db.now_params())
 
 
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:

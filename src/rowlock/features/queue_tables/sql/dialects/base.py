@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import sqlalchemy as sa
-from sqlalchemy import Column, ColumnElement, text
+from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.time_columns import AS_STORED
@@ -76,20 +76,7 @@ class TableDialect:
     def end_session(self, conn: Connection, id_: Any) -> None:
         """Kill a server session whose client disconnected, so that a running statement doesn't keep its locks."""
 
-    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> None:
-        """Increment the start counts in `rowlock_row_start`."""
-        values, params = starts_of(rows, db.dialect.now(db))
-        statement = text(
-            f"{STARTS} VALUES {values} ON CONFLICT (place) DO UPDATE"
-            " SET starts = rowlock_row_start.starts + 1, started_at = excluded.started_at"
-        )
-        conn.execute(statement, params | db.now_params())
-
-
-STARTS = "INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)"
-
-
-def starts_of(rows: Sequence[dict[str, Any]], now: str) -> tuple[str, dict[str, Any]]:
-    """Return the VALUES of `note_starts`, and their parameters."""
-    values = ", ".join(f"(:place{n}, :source{n}, :row_id{n}, 1, {now})" for n in range(len(rows)))
-    return values, {f"{name}{n}": value for n, row in enumerate(rows) for name, value in row.items()}
+    def or_count_start(self, now: str) -> str:
+        """Return the upsert clause that increments an existing count in `rowlock_row_start`."""
+        changes = "starts = rowlock_row_start.starts + 1, started_at = excluded.started_at"
+        return f"ON CONFLICT (place) DO UPDATE SET {changes}"

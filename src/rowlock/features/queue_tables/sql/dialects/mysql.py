@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, ClassVar
 
 import sqlalchemy as sa
-from sqlalchemy import Column, ColumnElement, text
+from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import OperationalError
 
-from rowlock.features.queue_tables.sql.dialects.base import STARTS, TableDialect, starts_of
+from rowlock.features.queue_tables.sql.dialects.base import TableDialect
 from rowlock.store.dialects.base import Dialect, digest
-from rowlock.store.sql_context import SqlContext
 
 NAME_LENGTH = 64
 """The max length of a lock name."""
@@ -66,10 +65,8 @@ class MySQLTables(TableDialect):
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
         return set(conn.exec_driver_sql(self._sessions()).scalars()) & set(ids)
 
-    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> None:
-        values, params = starts_of(rows, db.dialect.now(db))
-        again = f"ON DUPLICATE KEY UPDATE starts = starts + 1, started_at = {db.dialect.now(db)}"
-        conn.execute(text(f"{STARTS} VALUES {values} {again}"), params | db.now_params())
+    def or_count_start(self, now: str) -> str:
+        return f"ON DUPLICATE KEY UPDATE starts = starts + 1, started_at = {now}"
 
 
 def lock_name(database: str, key: str) -> str:
