@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import text
-from sqlalchemy.engine import Connection
+from sqlalchemy.engine import Connection, CursorResult
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.settlement import Settlement, State
@@ -44,7 +44,7 @@ def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
 def undo_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Decrement each record's start count, because this attempt didn't crash."""
     first = "DELETE FROM rowlock_row_start WHERE place IN ({places}) AND starts <= 1"
-    if ids and _run(conn, first, source, ids) < len(ids):
+    if ids and _run(conn, first, source, ids).rowcount < len(ids):
         _run(conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
 
 
@@ -53,9 +53,7 @@ def counts(conn: Connection, _db: SqlContext, source: str, ids: Collection[Any])
     if not ids:
         return {}
     places = {_place(source, id_): id_ for id_ in ids}
-    values = {f"place{n}": place for n, place in enumerate(sorted(places))}
-    named = ", ".join(f":{name}" for name in values)
-    found = conn.execute(text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})"), values)
+    found = _run(conn, "SELECT place, starts FROM rowlock_row_start WHERE place IN ({places})", source, ids)
     return {places[row.place]: row.starts for row in found}
 
 
@@ -79,9 +77,9 @@ def note_ends(conn: Connection, db: SqlContext, source: str, settlements: Sequen
         record_starts(conn, db, source, ended)
 
 
-def _run(conn: Connection, statement: str, source: str, ids: Collection[Any]) -> int:
+def _run(conn: Connection, statement: str, source: str, ids: Collection[Any]) -> CursorResult[Any]:
     values = {f"place{n}": place for n, place in enumerate(sorted(_place(source, id_) for id_ in ids))}
-    return conn.execute(text(statement.format(places=", ".join(f":{name}" for name in values))), values).rowcount
+    return conn.execute(text(statement.format(places=", ".join(f":{name}" for name in values))), values)
 
 
 def _place(source: str, id_: Any) -> str:
