@@ -43,7 +43,7 @@ class Suspects:
         self._enabled = enabled
         self._interrupted: set[Any] = set()
         """The ids of rows lost to an outage, which `start_log` still counts as crashes."""
-        connections.on_outage(self.mark_interrupted)
+        connections.on_outage = self.mark_interrupted
 
     async def take(self, session: Session) -> list[Claimed]:
         """Claim rows and log their starts. A crash suspect is always returned alone.
