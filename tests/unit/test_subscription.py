@@ -414,7 +414,7 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
     @jobs.subscribe(GROUPED, group="f", batch_size=2)
     def many_at_once(ctx: Context, input: list[Annotated[Mail, "annotated"]]) -> list[Drop] | Retry | None: ...
 
-    assert [each._arguments("input", "context") for each in jobs.subscriptions] == [
+    assert [each._signature.arguments("input", "context") for each in jobs.subscriptions] == [
         ("input", "context"),
         ("context", "input"),
         ("context",),

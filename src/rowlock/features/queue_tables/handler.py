@@ -28,7 +28,7 @@ class RowHandler(HandlerSpec):
 
     def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
         self.name = subscription.name
-        self.handler = lambda row, context: subscription.handler(*subscription._arguments(row, context))
+        self.handler = lambda row, context: subscription.handler(*subscription._signature.arguments(row, context))
         self.is_async = subscription._is_async
         self.wants_context = subscription._signature.wants_context
         self.transactional = subscription.transactional

@@ -118,10 +118,6 @@ class Subscription(Generic[H]):
                 "retried forever, and a restart skips its back-off. Set attempt= and run_at= in the QueueTable."
             )
 
-    def _arguments(self, input: object, context: object) -> tuple[object, ...]:
-        """Return `input` and `context` in the handler's order. For a batch, `input` is a list."""
-        return self._signature.arguments(input, context)
-
     def _read(self, raw: object) -> Any:
         """Return one row's input, from the stored payload or from the row as a dict of its columns.
 
