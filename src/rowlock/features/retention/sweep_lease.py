@@ -14,6 +14,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import IntegrityError
 
 from rowlock.errors import LeaseLost
+from rowlock.model.durations import whole_ms
 from rowlock.store import schema
 from rowlock.store.sql_context import SqlContext, database_now
 
@@ -61,11 +62,11 @@ def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, earl
     now, limit = db.dialect.now(db), db.dialect.plus_ms
     free = (
         f"(token = :token OR lease_expires_at IS NULL OR lease_expires_at <= {now}"
-        f" OR lease_expires_at > {limit(now, str(2 * _ms(LEASE)))})"
+        f" OR lease_expires_at > {limit(now, str(2 * whole_ms(LEASE)))})"
     )
-    due = f"(next_at IS NULL OR next_at <= {now} OR next_at > {limit(now, str(_ms(every)))})"
+    due = f"(next_at IS NULL OR next_at <= {now} OR next_at > {limit(now, str(whole_ms(every)))})"
     statement = text(
-        f"UPDATE rowlock_sweep SET token = :token, lease_expires_at = {limit(now, str(_ms(LEASE)))}"
+        f"UPDATE rowlock_sweep SET token = :token, lease_expires_at = {limit(now, str(whole_ms(LEASE)))}"
         f" WHERE name = '{NAME}' AND {free}{'' if early else f' AND {due}'}"
     )
     with db.transaction(conn):
@@ -79,7 +80,7 @@ def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
     """Renew the lease. Raises `SweepLeaseLost` if another sweeper has it."""
     now = db.dialect.now(db)
     statement = text(
-        f"UPDATE rowlock_sweep SET lease_expires_at = {db.dialect.plus_ms(now, str(_ms(LEASE)))}"
+        f"UPDATE rowlock_sweep SET lease_expires_at = {db.dialect.plus_ms(now, str(whole_ms(LEASE)))}"
         f" WHERE name = '{NAME}' AND token = :token"
     )
     params = {"token": turn.token} | db.now_params()
@@ -92,7 +93,7 @@ def release(conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta
     now = db.dialect.now(db)
     statement = text(
         f"UPDATE rowlock_sweep SET token = NULL, lease_expires_at = NULL, position = :position,"
-        f" next_at = {db.dialect.plus_ms(now, str(_ms(pause)))} WHERE name = '{NAME}' AND token = :token"
+        f" next_at = {db.dialect.plus_ms(now, str(whole_ms(pause)))} WHERE name = '{NAME}' AND token = :token"
     )
     stored = msgspec.json.encode(position).decode() if position else None
     conn.execute(statement, {"token": turn.token, "position": stored} | db.now_params())
@@ -118,7 +119,3 @@ def _read(stored: str | None) -> Mapping[str, Any]:
         return msgspec.json.decode(stored, type=dict[str, Any])
     except (msgspec.MsgspecError, RecursionError):  # invalid JSON: start from the beginning
         return {}
-
-
-def _ms(span: timedelta) -> int:
-    return -(-span // timedelta(milliseconds=1))
