@@ -493,11 +493,7 @@ class TestApp:
         return self.databases[subscription.database].run(rows.failed_row, subscription, context, error)
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            pass
-        else:
+        if asyncio._get_running_loop() is not None:  # noqa: SLF001 - exported
             raise KitError(f"{name}() would block the running event loop. Use `await t.a{name}()`.")
         if self._runner is None:
             # asyncio.run would replace the thread's current event loop, which other code may be using.

@@ -681,8 +681,4 @@ def _raise_interruption(error: BaseException | None) -> None:
 
 
 def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+    return asyncio._get_running_loop() is not None  # noqa: SLF001 - exported
