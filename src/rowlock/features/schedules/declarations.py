@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from rowlock.errors import DeclarationError
 from rowlock.features.schedules.calls import checked_call
@@ -114,10 +114,6 @@ class DeclaredSchedules:
         ]
 
 
-class _HasSchedules(Protocol):
-    _schedules: DeclaredSchedules
-
-
 def declared_schedules(app: AppView) -> DeclaredSchedules:
     """Return the application's schedules. They aren't in `AppView`, because the engine imports no feature."""
-    return cast("_HasSchedules", app)._schedules
+    return cast("Any", app)._schedules
