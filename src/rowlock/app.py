@@ -193,7 +193,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._site = site_of(caller())
         self._features = FEATURES
         self._loaded_from: str | None = None
-        """The APP that the command line loaded, for example "shop:create_app()"."""
+        """The command line's APP, such as "shop:create_app()". Handler processes load the application the same way."""
         if type(strict) is not bool:
             raise DeclarationError(f"App: `strict` must be True or False, not {shown(strict)}.")
         loaded = Settings.load(default_file() if settings is None else settings)._with_errors(errors)
@@ -594,10 +594,6 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         return of_call(databases, call)
 
     # --- the lifecycle ------------------------------------------------------------------------------------
-
-    def _loaded_as(self, reference: str) -> None:
-        """Remember the command line's APP, so that handler processes load the application the same way."""
-        self._loaded_from = reference
 
     @contextmanager
     def _override(self, parts: Parts, results: Results | None = None) -> Generator[None]:

@@ -85,7 +85,7 @@ class Rowlock(App):
         if app not in self._per_app.by_app:
             self._per_app.add(app, self._databases_of(app))
         if current.get() is None:  # a job that calls the app factory must not switch its worker to the new app
-            self._per_app.make_default(app)
+            self._per_app.default = app
         app.extensions["rowlock"] = self
 
     @intact
@@ -247,26 +247,23 @@ class _DatabasesPerApp(Databases):
     def __init__(self) -> None:
         super().__init__(("default",), dict)
         self.by_app: WeakKeyDictionary[Flask, Databases] = WeakKeyDictionary()
-        self._default: Flask | None = None
+        self.default: Flask | None = None
         self._served: list[Flask] = []
 
     def add(self, app: Flask, databases: Databases) -> None:
         self.by_app[app] = databases
         self.names = databases.names
 
-    def make_default(self, app: Flask) -> None:
-        self._default = app
-
     def current(self) -> Flask:
         app = cast("Any", current_app)._get_current_object() if has_app_context() else None  # noqa: SLF001 - Flask's API
         if app in self.by_app:
             return cast("Flask", app)
-        if self._default is None:
+        if self.default is None:
             raise DeclarationError(
                 "Rowlock has no Flask application yet. Call init_app(app) in your factory, and pass the factory to "
                 "commands, as in `rowlock run 'shop:create_app()'`."
             )
-        return next(iter(self._served), self._default)
+        return next(iter(self._served), self.default)
 
     @contextmanager
     def serving(self) -> Generator[None]:

@@ -83,7 +83,7 @@ def application(argument: str | None) -> App:
     if not isinstance(found, App):
         kind = f"{type(found).__module__}.{type(found).__qualname__}"
         raise CommandError(f"{reference} is of type {kind}, not a rowlock.App. Use {there}.")
-    found._loaded_as(reference.text)
+    found._loaded_from = reference.text
     try:
         found.load()
     except Exception as error:

@@ -35,10 +35,6 @@ class _Waiter:
     pause_s: float
     poll_at: float = float("-inf")
 
-    def poll_now(self) -> None:
-        """Make the next poll due immediately."""
-        self.poll_at = float("-inf")
-
     def back_off(self, now: float) -> None:
         """Schedule the next poll, and double the interval."""
         # Align polls to multiples of the interval, so that waiters share queries.
@@ -88,7 +84,7 @@ class ResultPoller:
             return
         with self._lock:
             for waiter in self.awaited.get(record.id, ()):
-                waiter.poll_now()
+                waiter.poll_at = float("-inf")
             wake = self._wake
         if wake is not None:
             wake.set()

@@ -72,10 +72,6 @@ class Scan:
         self.skipped += skipped
         self.after = after
 
-    def end(self) -> None:
-        """Read no more pages in this sweep."""
-        self.ended = True
-
     def count_failure(self, error: BaseException) -> None:
         """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         self.refused += not isinstance(error, IntegrityError)
@@ -153,7 +149,7 @@ class Sweep:
         except Exception as error:
             if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
                 raise
-            scan.end()
+            scan.ended = True
             cause = error.__cause__ if isinstance(error, TableFailed) else None
             self._record_error(
                 scan,
@@ -169,7 +165,7 @@ class Sweep:
             gone = await self._batch(scan, keys)
             scan.advance(page.cursor_after(start + len(keys)), swept=gone, skipped=len(keys) - gone)
         if not page.full:
-            scan.end()
+            scan.ended = True
 
     async def _batch(self, scan: Scan, keys: Sequence[Key]) -> int:
         if scan.subject.guards:
