@@ -7,7 +7,6 @@ from rowlock.errors import ArgumentError
 from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
-from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
 from rowlock.worker.application import AppView
 
@@ -45,12 +44,9 @@ class Audit:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        db, action, by = self._audit_database(database), _checked_action(action), checked_by(by)
+        db, action, by = pick(self._app.databases, database), _checked_action(action), checked_by(by)
+        db = db.telemetry or db
         return db.run(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
-
-    def _audit_database(self, name: str | None) -> Database:
-        db = pick(self._app.databases, name)
-        return db.telemetry or db
 
 
 def _checked_action(action: Action | str | None) -> str | None:

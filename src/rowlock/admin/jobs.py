@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -38,7 +38,7 @@ from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.admin.rerun import Rerun
 from rowlock.store.admin.run_now import RunNow
-from rowlock.store.admin.runnable import Known, ReplayRunnable
+from rowlock.store.admin.runnable import ReplayRunnable
 from rowlock.store.admin.scan import scan
 from rowlock.store.admin.update import Update, find_one
 from rowlock.store.connections.caller import Async, Sync, Write
@@ -48,7 +48,6 @@ from rowlock.store.connections.registry import pick
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.payload_schemas import with_schemas
 from rowlock.store.sql_context import in_snapshot
-from rowlock.store.types import JobVersion
 from rowlock.worker.application import AppView
 from rowlock.worker.registry import KnownVersions
 
@@ -206,7 +205,8 @@ class StoredJobs:
             NotFound: There is no such job.
         """
         db = self._database(database)
-        return db.run(explain, checked_id(id), *self._known(db), error_text=error_text)
+        id, known = checked_id(id), KnownVersions(self._app, db)
+        return db.run(explain, id, known, self._app.settings.job.unknown_ms, error_text=error_text)
 
     def attempts(self, id: int | str, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
         """Return a job's latest unsuccessful attempts, newest first.
@@ -440,11 +440,6 @@ class StoredJobs:
 
     def _database(self, name: str | None) -> Database:
         return pick(self._app.databases, name)
-
-    def _known(self, db: Database) -> tuple[Mapping[JobVersion, Known], int]:
-        """Return the job names and signatures that this program knows, and `job.unknown_ms`."""
-        app = self._app
-        return KnownVersions(app, db), app.settings.job.unknown_ms
 
     def _update(
         self,
