@@ -29,6 +29,7 @@ from rowlock.declare import checks
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
+from rowlock.declare.source_check import direct_calls
 from rowlock.declare.strict import refuse_loose_types
 from rowlock.errors import ArgumentError, DeclarationError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
@@ -662,7 +663,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             *checks.findings(self, self._site),
             *checks.not_included(groups()),
             *checks.ignored(),
-            *checks.called(self),
+            *direct_calls(self.declared_jobs.values()),
         ]
 
     def _check_start(self, *, queues: Collection[str] | None = None) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from rowlock.declare.declarations import shadowed_path
 from rowlock.declare.group import JobGroup
-from rowlock.declare.source_check import direct_calls, users_modules
+from rowlock.declare.source_check import users_modules
 from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.job import Job
 from rowlock.model.source_location import Site
@@ -62,11 +62,6 @@ def ignored() -> list[Finding]:
         for module in users_modules()
         if (shadowed := shadowed_path(module))
     ]
-
-
-def called(app: AppView) -> list[Finding]:
-    """Return the places in the source that call one of the jobs like a function."""
-    return [Finding(file, line, "called", message) for file, line, message in direct_calls(app.declared_jobs.values())]
 
 
 def _many(group: JobGroup) -> str:

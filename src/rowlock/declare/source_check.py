@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from rowlock.model.error_text import is_library
 from rowlock.model.job import Job
+from rowlock.worker.findings import Finding
 
 CALLS_LATER = frozenset(
     {
@@ -44,15 +45,15 @@ def users_modules() -> list[ModuleType]:
     ]
 
 
-def direct_calls(jobs: Collection[Job[Any, Any]]) -> Iterator[tuple[str, int, str]]:
-    """Yield file, line and a message for each call of these jobs in the source of the user's modules."""
+def direct_calls(jobs: Collection[Job[Any, Any]]) -> Iterator[Finding]:
+    """Yield a finding for each call of these jobs in the source of the user's modules."""
     known = {id(job) for job in jobs}
     for module in users_modules():
         if module.__name__.partition(".")[0] != "rowlock":
             yield from _of_module(module, known)
 
 
-def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[tuple[str, int, str]]:
+def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[Finding]:
     file = str(module.__file__)
     names = {name: value for name, value in vars(module).items() if _leads_to_job(value, jobs)}
     if not names:  # skip most modules, because parsing them all takes seconds in a large program
@@ -62,7 +63,7 @@ def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[tuple[str, int, s
     except (OSError, SyntaxError, ValueError):  # the file has changed since it was imported
         return
     for line, message in _calls(tree, names):
-        yield file, line, message
+        yield Finding(file, line, "called", message)
 
 
 def _leads_to_job(value: object, jobs: set[int]) -> bool:
