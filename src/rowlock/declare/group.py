@@ -9,7 +9,6 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    NoReturn,
     Protocol,
     TypeAlias,
     TypeVar,
@@ -160,7 +159,10 @@ class JobDecorators:
 
         def task(self, function: object = None, /, **_options: object) -> None:
             """Raise DeclarationError, with a hint. This is other libraries' name for `job`."""
-            refuse_declaration(function)
+            where = ""
+            if isinstance(function, FunctionType):
+                where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "
+            raise DeclarationError(f"{where}Rowlock has no @app.task or @app.actor, so declare a job with @app.job.")
 
         actor = task
 
@@ -377,14 +379,6 @@ class JobGroup(JobDecorators):
             self.app._adopt([job])
         self._jobs.append(job)
         return job
-
-
-def refuse_declaration(function: object) -> NoReturn:
-    """Reject `@app.task` and `@app.actor`, and suggest `@app.job`."""
-    where = ""
-    if isinstance(function, FunctionType):
-        where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "
-    raise DeclarationError(f"{where}Rowlock has no @app.task or @app.actor, so declare a job with @app.job.")
 
 
 def _flag(value: object, what: str) -> bool:
