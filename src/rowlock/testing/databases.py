@@ -181,11 +181,8 @@ class ConnectionDatabase(Database):
 
     def _prepare(self, raw: Any) -> None:
         self.dialect = DIALECTS[self.dialect.connector.detect_dialect(raw)]
-        cursor = raw.cursor()
-        try:
+        with closing(raw.cursor()) as cursor:
             self.dialect.connector.add_functions(cursor)
-        finally:
-            cursor.close()
         try:
             self.run(verify)
         except NotMigrated:
