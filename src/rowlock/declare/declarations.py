@@ -114,19 +114,14 @@ def _groups_of_module(name: object) -> list[JobGroup]:
             f"The module {name!r} in include= can't be imported, because there is no module {exc.name!r}. Check the "
             "spelling, and the directory in which you start the program."
         ) from None
-    groups = _groups_in(module)
+    values = (value for each in _with_modules_below(module) for value in vars(each).values())
+    groups = [value for value in values if isinstance(value, JobGroup)]
     if not groups:
         advice = "Add `jobs = JobGroup()` to it, or include the module that has the group."
         if ignored := shadowed_path(module):
             advice = f"Python ignores {ignored} and imports {module.__file__} instead. Merge them, or rename one."
         raise DeclarationError(f"The module {name!r} in include= has no JobGroup. {advice}")
     return groups
-
-
-def _groups_in(module: ModuleType) -> list[JobGroup]:
-    return [
-        value for each in _with_modules_below(module) for value in vars(each).values() if isinstance(value, JobGroup)
-    ]
 
 
 def _with_modules_below(module: ModuleType) -> Iterator[ModuleType]:

@@ -19,7 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import ConnectionTypeError
 from rowlock.features.batches import callbacks
-from rowlock.features.batches.sql import EnqueuedCallback
+from rowlock.features.batches.sql import EnqueuedCallback, end_empty
 from rowlock.model.batches import Batch
 from rowlock.model.intact import intact
 from rowlock.model.job import Call
@@ -160,5 +160,5 @@ def _begin(db: Database, then: Call) -> Operation[Batch]:
 
 
 def _end_empty(db: Database, batch: Batch, on_empty: Callable[[EnqueuedCallback], None]) -> Operation[None]:
-    if then := (yield Step(lambda conn: callbacks.end_empty(conn, db, batch.id))):
+    if then := (yield Step(lambda conn: end_empty(conn, db, batch.id, callbacks.ROW_FORMAT))):
         on_empty(then)

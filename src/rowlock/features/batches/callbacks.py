@@ -82,11 +82,6 @@ def end_batches_of(conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> 
     return batches.end_ready_of(conn, db, job_ids, ROW_FORMAT)
 
 
-def end_empty(conn: Connection, db: SqlContext, id: int) -> EnqueuedCallback | None:
-    """End a batch that this transaction created, if no job was added to the batch."""
-    return batches.end_empty(conn, db, id, ROW_FORMAT)
-
-
 def _decode(row: Any) -> EnqueueCallback | Parent:
     if row.parent_id is not None:
         return Parent(row.parent_id)

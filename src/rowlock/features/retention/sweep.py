@@ -66,12 +66,6 @@ class Scan:
         self.swept = 0
         self.skipped = 0
 
-    def advance(self, after: Cursor, *, swept: int, skipped: int) -> None:
-        """Move past a batch, and count its rows."""
-        self.swept += swept
-        self.skipped += skipped
-        self.after = after
-
     def count_failure(self, error: BaseException) -> None:
         """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         self.refused += not isinstance(error, IntegrityError)
@@ -163,7 +157,9 @@ class Sweep:
                 return
             keys = page.keys[start : start + BATCH]
             gone = await self._batch(scan, keys)
-            scan.advance(page.cursor_after(start + len(keys)), swept=gone, skipped=len(keys) - gone)
+            scan.swept += gone
+            scan.skipped += len(keys) - gone
+            scan.after = page.cursor_after(start + len(keys))
         if not page.full:
             scan.ended = True
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
 from heapq import merge
-from itertools import groupby
 from typing import Any, Literal, TypeAlias, TypedDict
 
 from rowlock.errors import ArgumentError, DeclarationError
@@ -93,14 +92,10 @@ class Schedule:
         """Return the schedule as a strict application plans it. There, catch_up="all" looks back without a bound."""
         return replace(self, catch_up_max=timedelta.max)
 
-    def times(self, after: datetime) -> Iterator[datetime]:
-        """Yield the scheduled times after `after`, in order."""
-        after, _ = self.narrow(after, after)
-        return (time for time, _ in groupby(merge(*(each.between(after, self.end_at) for each in self.triggers))))
-
     def next(self, after: datetime) -> datetime | None:
         """Return the first scheduled time after `after`, or None if the schedule has ended."""
-        return next(self.times(after), None)
+        after, _ = self.narrow(after, after)
+        return next(merge(*(each.between(after, self.end_at) for each in self.triggers)), None)
 
     def encode(self) -> str:
         """Return the schedule as ASCII JSON."""

@@ -110,10 +110,6 @@ class LockSession(HandlerTransaction):
             self.release_keys()
         return results
 
-    def inherit(self, other: LockSession) -> None:
-        """Take over another session's records, in order to settle them."""
-        self.records, self.source = other.records, other.source
-
     def relock_and_settle(self, settlements: Sequence[Settlement], *, wait: bool = False) -> list[SettleResult]:
         """Lock and settle released records one by one, unless another worker has claimed them since.
 
