@@ -16,15 +16,18 @@ from collections.abc import Iterator
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, get_origin
+from typing import Any, Literal, get_args, get_origin
 
+import sqlalchemy as sa
 from msgspec import inspect as schema
 
-from rowlock import App, Context, Job, types
+from rowlock import App, Context, Job, QueueTable, types
 from rowlock.cli.root import command
 from rowlock.django import config
+from rowlock.features.schedules.schedule import schedule_of
 from rowlock.model.settings.settings import _Sections
 from rowlock.testing import EnqueuedJob
+from rowlock.worker.monitoring.events import EVENTS
 from rowlock.worker.process.endpoint.backlog import Backlog
 
 ROOT = Path(__file__).parents[2]
@@ -194,25 +197,52 @@ def _settings(section: Any, above: str = "") -> Iterator[str]:
             yield f"{above}{field.name}: {_values(field.type)}{default}"
 
 
-def _parameter(param: Any) -> str:
+def _parameter(param: Any, callback: Any) -> str:
+    # Choices and bounds come from the annotation, because each version of Typer keeps them elsewhere.
+    kind, info = get_args(inspect.signature(callback, eval_str=True).parameters[param.name].annotation)
+    choices = [word for each in (kind, *get_args(kind)) if get_origin(each) is Literal for word in get_args(each)]
     is_argument = param.param_type_name == "argument"
-    text = param.name.upper() if is_argument else ", ".join(param.opts + param.secondary_opts)
+    text = (param.metavar or param.name.upper()) if is_argument else ", ".join(param.opts + param.secondary_opts)
     if not is_argument and not param.is_flag:
-        text += " VALUE"
+        text += " " + ("|".join(choices) or "VALUE")
+    if info.min is not None:
+        text += f" {info.min}..{info.max or ''}"
     if param.multiple or param.nargs == -1:
         text += " ..."
     if param.required:
         return f"{text} (required)"
-    return f"{text} = {param.default!r}" if type(param.default) in (int, float, str) else text
+    has_default = param.default is True or type(param.default) in (int, float, str)
+    return f"{text} = {param.default!r}" if has_default else text
 
 
 def _commands(group: Any, path: str) -> Iterator[str]:
     yield f"\n{path}"
     params = [each for each in group.params if not each.name.endswith("_completion")]  # those are Typer's
-    yield from (f"    {_parameter(each)}" for each in params if each.param_type_name == "argument")
-    yield from sorted(f"    {_parameter(each)}" for each in params if each.param_type_name != "argument")
+    yield from (f"    {_parameter(each, group.callback)}" for each in params if each.param_type_name == "argument")
+    yield from sorted(
+        f"    {_parameter(each, group.callback)}" for each in params if each.param_type_name != "argument"
+    )
     for name, each in sorted(getattr(group, "commands", {}).items()):
         yield from _commands(each, f"{path} {name}")
+
+
+def _defaults() -> Iterator[str]:
+    """Yield the value of each option that a declaration leaves out. Signatures hide these behind `**options`."""
+    table = QueueTable(sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True)), id="id")
+    with closing(App("sqlite:///unused.db", settings={})) as app:
+        job, subscription = app.declare("job", max_attempts=1, timeout=1), app.subscribe(table)(_handler)
+    schedule = schedule_of("@daily", {}, where="schedule")
+    for label, value, options in (
+        ("job", job, types.DeclareOptions.__annotations__.keys() - {"max_attempts", "timeout", "accepts"}),
+        ("subscription", subscription, types.SubscribeOptions.__annotations__),
+        ("schedule", schedule, types.ScheduleOptions.__annotations__),
+    ):
+        yield from (f"{label}: {name} = {getattr(value, name)!r}" for name in sorted(options))
+    yield f"Django: MAX_ATTEMPTS = {config.DEFAULT_MAX_ATTEMPTS}"
+    yield f"Django: TIMEOUT = {config.DEFAULT_TIMEOUT_S}"
+
+
+def _handler() -> None: ...
 
 
 def _metrics() -> list[str]:
@@ -225,6 +255,8 @@ def described() -> str:
     """Return the text of the snapshot."""
     sections = {
         "Python": _python(),
+        "Defaults of options": ["", *_defaults()],
+        "Events of app.on": ["", *sorted(EVENTS)],
         "Settings": ["", *sorted(_settings(schema.type_info(_Sections)))],
         "OPTIONS of Django's backend": ["", *(f"{name}: {kind}" for name, (_, kind) in sorted(config._TYPES.items()))],
         "Commands": _commands(command, "rowlock"),
