@@ -29,6 +29,7 @@ from rowlock.declare import checks
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
+from rowlock.declare.source_check import direct_calls
 from rowlock.declare.strict import refuse_loose_types
 from rowlock.errors import ArgumentError, DeclarationError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
@@ -193,7 +194,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._site = site_of(caller())
         self._features = FEATURES
         self._loaded_from: str | None = None
-        """The APP that the command line loaded, for example "shop:create_app()"."""
+        """The command line's APP, such as "shop:create_app()". Handler processes load the application the same way."""
         if type(strict) is not bool:
             raise DeclarationError(f"App: `strict` must be True or False, not {shown(strict)}.")
         loaded = Settings.load(default_file() if settings is None else settings)._with_errors(errors)
@@ -595,10 +596,6 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     # --- the lifecycle ------------------------------------------------------------------------------------
 
-    def _loaded_as(self, reference: str) -> None:
-        """Remember the command line's APP, so that handler processes load the application the same way."""
-        self._loaded_from = reference
-
     @contextmanager
     def _override(self, parts: Parts, results: Results | None = None) -> Generator[None]:
         """Replace the application's `Parts`, and optionally its `Results`, with a test case's during the block."""
@@ -666,7 +663,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             *checks.findings(self, self._site),
             *checks.not_included(groups()),
             *checks.ignored(),
-            *checks.called(self),
+            *direct_calls(self.declared_jobs.values()),
         ]
 
     def _check_start(self, *, queues: Collection[str] | None = None) -> None:

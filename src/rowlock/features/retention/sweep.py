@@ -66,16 +66,6 @@ class Scan:
         self.swept = 0
         self.skipped = 0
 
-    def advance(self, after: Cursor, *, swept: int, skipped: int) -> None:
-        """Move past a batch, and count its rows."""
-        self.swept += swept
-        self.skipped += skipped
-        self.after = after
-
-    def end(self) -> None:
-        """Read no more pages in this sweep."""
-        self.ended = True
-
     def count_failure(self, error: BaseException) -> None:
         """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         self.refused += not isinstance(error, IntegrityError)
@@ -153,7 +143,7 @@ class Sweep:
         except Exception as error:
             if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
                 raise
-            scan.end()
+            scan.ended = True
             cause = error.__cause__ if isinstance(error, TableFailed) else None
             self._record_error(
                 scan,
@@ -167,9 +157,11 @@ class Sweep:
                 return
             keys = page.keys[start : start + BATCH]
             gone = await self._batch(scan, keys)
-            scan.advance(page.cursor_after(start + len(keys)), swept=gone, skipped=len(keys) - gone)
+            scan.swept += gone
+            scan.skipped += len(keys) - gone
+            scan.after = page.cursor_after(start + len(keys))
         if not page.full:
-            scan.end()
+            scan.ended = True
 
     async def _batch(self, scan: Scan, keys: Sequence[Key]) -> int:
         if scan.subject.guards:

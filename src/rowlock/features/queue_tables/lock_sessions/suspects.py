@@ -10,7 +10,7 @@ from typing import Any
 from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
 from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql import start_log
-from rowlock.features.queue_tables.sql.lock_source import LockSource
+from rowlock.features.queue_tables.sql.lock_session import LockSource
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
 from rowlock.model.log import log
 from rowlock.model.settlement import ErrorCategory, Settlement, State
@@ -43,7 +43,7 @@ class Suspects:
         self._enabled = enabled
         self._interrupted: set[Any] = set()
         """The ids of rows lost to an outage, which `start_log` still counts as crashes."""
-        connections.on_outage(self.mark_interrupted)
+        connections.on_outage = self.mark_interrupted
 
     async def take(self, session: Session) -> list[Claimed]:
         """Claim rows and log their starts. A crash suspect is always returned alone.

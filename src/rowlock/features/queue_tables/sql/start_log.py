@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import text
-from sqlalchemy.engine import Connection
+from sqlalchemy.engine import Connection, CursorResult
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.settlement import Settlement, State
@@ -28,7 +28,11 @@ def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[A
         {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
         for id_, place in sorted(places.items(), key=lambda each: each[1])
     ]
-    table_dialect(db).note_starts(conn, db, rows)
+    now = db.dialect.now(db)
+    values = ", ".join(f"(:place{n}, :source{n}, :row_id{n}, 1, {now})" for n in range(len(rows)))
+    params = {f"{name}{n}": value for n, row in enumerate(rows) for name, value in row.items()}
+    insert = f"INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at) VALUES {values}"
+    conn.execute(text(f"{insert} {table_dialect(db).or_count_start(now)}"), params | db.now_params())
 
 
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
@@ -40,7 +44,7 @@ def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
 def undo_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Decrement each record's start count, because this attempt didn't crash."""
     first = "DELETE FROM rowlock_row_start WHERE place IN ({places}) AND starts <= 1"
-    if ids and _run(conn, first, source, ids) < len(ids):
+    if ids and _run(conn, first, source, ids).rowcount < len(ids):
         _run(conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
 
 
@@ -49,9 +53,7 @@ def counts(conn: Connection, _db: SqlContext, source: str, ids: Collection[Any])
     if not ids:
         return {}
     places = {_place(source, id_): id_ for id_ in ids}
-    values = {f"place{n}": place for n, place in enumerate(sorted(places))}
-    named = ", ".join(f":{name}" for name in values)
-    found = conn.execute(text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})"), values)
+    found = _run(conn, "SELECT place, starts FROM rowlock_row_start WHERE place IN ({places})", source, ids)
     return {places[row.place]: row.starts for row in found}
 
 
@@ -75,9 +77,9 @@ def note_ends(conn: Connection, db: SqlContext, source: str, settlements: Sequen
         record_starts(conn, db, source, ended)
 
 
-def _run(conn: Connection, statement: str, source: str, ids: Collection[Any]) -> int:
+def _run(conn: Connection, statement: str, source: str, ids: Collection[Any]) -> CursorResult[Any]:
     values = {f"place{n}": place for n, place in enumerate(sorted(_place(source, id_) for id_ in ids))}
-    return conn.execute(text(statement.format(places=", ".join(f":{name}" for name in values))), values).rowcount
+    return conn.execute(text(statement.format(places=", ".join(f":{name}" for name in values))), values)
 
 
 def _place(source: str, id_: Any) -> str:
