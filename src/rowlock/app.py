@@ -276,7 +276,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         return {**dict.fromkeys(self._schedules.queues), **self._declared.queues}
 
     @property
-    def declared_limits(self) -> Mapping[str, Limit]:
+    def _declared_limits(self) -> Mapping[str, Limit]:
         """The limits that `app.limit(…)` declared, by name."""
         return self._declared.limits
 
@@ -545,7 +545,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             found, own = self._binding.choose(db, connection, detached=detached, who="app.batch"), open_here()
             return own.for_savepoint() if own is not None and found is (own.aconnection or own.sync) else found
 
-        call = Call(job, self._events.enqueuing(call), call._options)
+        call = Call(job, self._events.enqueuing(call), call._call_options)
         return NewBatch(
             db, self._binding, call, joined, lambda then: self._enqueued(db, job, [then.request], [then.enqueued])
         )
@@ -553,7 +553,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _enqueue_write(self, calls: Sequence[Call], detached: bool) -> Write[list[Enqueued]]:
         db = self._database_of(calls[0])
         for call in calls:
-            if call._options is not calls[0]._options and (other := self._database_of(call)) is not db:
+            if call._call_options is not calls[0]._call_options and (other := self._database_of(call)) is not db:
                 raise WrongDatabase(
                     f"enqueue_many: the calls go to {db.name!r} and to {other.name!r}. Enqueue each schema's calls "
                     "separately, on the same connection if they must commit together."
@@ -612,7 +612,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         settings = self.settings
         if not settings.job.strict:
             self._parts = replace(self._parts, settings=settings._with_workers(slots, queues={}))
-        elif not settings._given("job.workers"):
+        elif not settings._has_setting("job.workers"):
             self._parts = replace(self._parts, settings=settings._with_workers(slots, settings.job.queues))
         elif slots != settings.job.workers:
             log.warning(

@@ -109,7 +109,7 @@ class Rowlock(App):
     def _databases_of(self, app: Flask) -> Databases:
         settings, others = self.settings, self._other_databases or {}
         target = cast("dict[str, Any]", app.config).get("ROWLOCK_DATABASE_URL")
-        in_settings = settings._given("database.default.url")
+        in_settings = settings._has_setting("database.default.url")
         if target is None and not in_settings and "default" not in others:
             if "sqlalchemy" not in app.extensions:
                 raise DeclarationError(

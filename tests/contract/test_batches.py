@@ -190,7 +190,7 @@ def test_a_blocked_record_keeps_its_batch_open_and_reports_it(case: TestApp, wor
     assert why.sentence.endswith(f"until it is replayed or purged, it keeps batch {batch.id} open")
     assert why.facts["keeps_open"] == [batch.id]
     status = case.app.batches.get(batch.id)
-    assert (status.blocked, status.waits_for) == (1, record)
+    assert (status.blocked, status.waits_for_id) == (1, record)
     case.jobs.purge(record)
     case.drain()
     assert work.ends == [BatchEnded(batch.id, succeeded=1, dead=0, cancelled=0, purged=1)]
@@ -317,7 +317,7 @@ def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestAp
     with case.app.batch(then=work.last) as batch:
         record = work.work.using(batch=batch).enqueue("ok").id
     case.jobs.cancel(record)
-    db, number, ended = case.databases["default"], 0, list[EnqueuedCallback]()
+    db, number, ended = case._test_databases["default"], 0, list[EnqueuedCallback]()
     for number in count():
         passed = count()
         with (
@@ -409,7 +409,7 @@ def test_a_directly_called_handler_adds_to_the_given_batch(case: TestApp, work: 
 def test_a_record_without_a_batch_sends_no_extra_statement(case: TestApp, work: Work) -> None:
     # contract: P3
     work.work.enqueue("ok")
-    with statements(case.databases["default"].engine()) as sent:
+    with statements(case._test_databases["default"].engine()) as sent:
         work.work.enqueue("ok")
         work.work.enqueue_many(["ok"] * 3)
     assert not [each for each in sent if "rowlock_batch" in each or "rowlock_batch_job" in each]

@@ -307,7 +307,10 @@ def test_routes_priorities_and_times_become_the_jobs_own(shop: Shop):
     first, second = shop.jobs()
     assert (first.queue, first.priority, first.limit_name, second.queue) == ("mail", 103, "mail", "video")
     assert abs(first.run_at - first.created_at - timedelta(hours=1)) < timedelta(minutes=1)
-    assert (shop.app.declared_limits["mail"].rate, shop.app.declared_limits["mail"].every) == (1, timedelta(seconds=6))
+    assert (shop.app._declared_limits["mail"].rate, shop.app._declared_limits["mail"].every) == (
+        1,
+        timedelta(seconds=6),
+    )
     with pytest.raises(ArgumentError, match="to 0 queues"):
         shop.celery.send_task("encode", exchange="media", routing_key="audio")
     shop.celery.amqp.queues.add(Queue("urgent", queue_arguments={"x-max-priority": 10}))

@@ -221,7 +221,7 @@ def test_a_childs_failure_is_a_decision_only_if_it_ended_by_one(sagas: Sagas, en
 @pytest.mark.parametrize("how", ["lease", "cancel", "no attempts"])
 def test_a_job_whose_worker_died_compensates_only_after_a_cancel(sagas: Sagas, how: str) -> None:  # contract: U20
     sagas.crash(id := sagas.begin())
-    db = sagas.t.databases["default"]
+    db = sagas.t._test_databases["default"]
     if how == "cancel":
         assert sagas.jobs.cancel(id) == "running"
     elif how == "no attempts":
@@ -283,7 +283,7 @@ def test_a_repeated_settlement_defers_the_end_once(sagas: Sagas) -> None:  # con
     sagas.crash(id := sagas.begin())
     sagas.shop.execute("UPDATE rowlock_job SET lease_expires_at = '2999-01-01 00:00:00.000000'")
     cancelled = Settlement(id, "gone", State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
-    results = [sagas.t.databases["default"].run(settle, [cancelled], repeated=each) for each in (False, True)]
+    results = [sagas.t._test_databases["default"].run(settle, [cancelled], repeated=each) for each in (False, True)]
     assert (results, sagas.end(id), sagas.calls) == ([[SettleResult.COMPENSATING]] * 2, CANCELLED, UNDONE)
 
 
@@ -683,7 +683,7 @@ def test_a_deploy_check_names_a_stored_call_that_no_longer_fits(sagas: Sagas, ap
     def undo(what: str, amount: int) -> None: ...
 
     app = app_factory(jobs)
-    assert deployment_problems(sagas.t.app, sagas.t.databases["default"]) == []
+    assert deployment_problems(sagas.t.app, sagas.t._test_databases["default"]) == []
     assert ["'undo'" in each for each in deployment_problems(app, app.databases["default"])] == [True]
 
 
@@ -707,7 +707,7 @@ def test_nothing_interrupts_a_compensation_that_needs_many_tries(sagas: Sagas) -
     ):
         with pytest.raises(InvalidState):
             refused()
-    sagas.t.databases["default"].run(sql.send, id, "paid", "true", None)  # a signal that commits late
+    sagas.t._test_databases["default"].run(sql.send, id, "paid", "true", None)  # a signal that commits late
     other = sagas.shop.day.using(lock="stock").enqueue(1).id
     sagas.t.drain()
     assert (sagas.jobs.get(other).state, sagas.calls.pop()) == ("succeeded", 1)
@@ -973,7 +973,7 @@ def test_a_parents_replay_does_not_run_a_child_that_has_compensated(sagas: Sagas
 
 def advance(sagas: Sagas, id: int) -> Any:
     """Do what a worker does that has found the saga ready, perhaps before another worker went on with it."""
-    db = sagas.t.databases["default"]
+    db = sagas.t._test_databases["default"]
     return db.run(compensating.advance, id, Replay(db, {}))
 
 
@@ -991,7 +991,7 @@ def test_a_second_worker_waits_for_the_compensation_that_the_first_has_started(
     for change in ("state = 'running', lease_expires_at = run_at", "state = 'pending', lease_expires_at = NULL"):
         sagas.shop.execute(f"UPDATE rowlock_job SET {change} WHERE id = {refund}")
         assert advance(sagas, id) is None
-        assert sagas.t.databases["default"].run(compensating.find_ready, 0) == ([], 0)
+        assert sagas.t._test_databases["default"].run(compensating.find_ready, 0) == ([], 0)
 
     assert (sagas.end(id), sagas.calls) == (CANCELLED, UNDONE)
     assert advance(sagas, id) is None
@@ -1045,7 +1045,7 @@ def test_a_worker_cancels_no_children_of_a_parent_that_was_replayed_meanwhile(sh
     def parent(ctx: Context) -> None:
         ctx.child("day", shop.day.using(delay="1d").prepare(1))
 
-    db, ids = shop.t.databases["default"], [parent.enqueue().id for _ in range(2)]
+    db, ids = shop.t._test_databases["default"], [parent.enqueue().id for _ in range(2)]
     shop.t.drain()
     shop.t.jobs.cancel(ids=ids)
     found, _ = db.run(cancelling.cancelled_parents, 0)

@@ -142,5 +142,5 @@ def test_lists_survive_any_payload(ada: Visitor, table: JobTable) -> None:  # co
 @pytest.mark.rest
 def test_a_limit_shows_its_per_template(app: App, ada: Visitor, table: JobTable) -> None:  # contract: D1
     app.limit("partner", concurrency=2, per="{customer}")
-    table.db.run(declare, app.declared_limits.values())
+    table.db.run(declare, app._declared_limits.values())
     assert "partner per {customer}" in ada.text("/limits")

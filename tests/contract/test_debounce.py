@@ -355,7 +355,7 @@ def test_a_successor_outlives_an_uncommitted_job_of_its_key(t: TestApp, index: I
     index.enqueue("adjacent", key="e", debounce=None, delay="1h")  # InnoDB locks the entry next to a reused key
     with engine.connect() as conn:
         assert index.enqueue("rolled back", conn).created
-        db = t.databases["default"]
+        db = t._test_databases["default"]
         assert db.run(db.dialect.enqueue.busy_keys, "reindex", ["doc"])
         assert drain_after(t, 5) == 1
     t.drain()

@@ -59,7 +59,7 @@ def test_a_feature_sees_every_way_to_create_a_job(
         return Dead("no")
 
     with TestApp(app_factory(jobs), engine=engine, allow_failures=True) as t:
-        db = t.databases["default"]
+        db = t._test_databases["default"]
         monkeypatch.setattr(db, "features", (*db.features, probe))
         first = note.enqueue("plain")
         with engine.begin() as conn:

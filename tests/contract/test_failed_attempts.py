@@ -192,7 +192,7 @@ def test_attempts_are_deleted_with_their_job(engine: sa.Engine, jobs: JobGroup) 
         t.advance(minutes=1)
         t.drain()
         t.failures.clear()
-        db = t.databases["default"]
+        db = t._test_databases["default"]
         assert [len(kept(db, id_)) for id_ in (swept, purged)] == [1, 2]
         t.jobs.purge(purged)
         assert [len(kept(db, id_)) for id_ in (swept, purged)] == [1, 0]

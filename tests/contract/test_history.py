@@ -74,7 +74,7 @@ def test_the_last_hour_has_a_bucket_for_each_minute(migrated_database: Database)
 def test_each_width_is_kept_as_long_as_a_chart_shows_it(app: App, engine: sa.Engine) -> None:  # contract: D6
     with TestApp(app, engine=engine) as t:
         for job, hours in (("now", 0), ("hours", 3), ("days", 48), ("weeks", 200)):
-            t.databases["default"].run(add, {("q", job): Counters(1)}, timedelta(hours=hours))
+            t._test_databases["default"].run(add, {("q", job): Counters(1)}, timedelta(hours=hours))
         t.sweep()
         with engine.connect() as conn:
             kept = conn.execute(sa.select(schema.history.c.job, schema.history.c.minutes)).all()

@@ -150,7 +150,7 @@ async def test_counts_are_by_queue_and_state_due_and_future_apart(app: App, tabl
     table.running(1, queue="a")
     for state in ("succeeded", "dead", "blocked", "cancelled"):
         ended(table, state, queue="b", run_at=table.now() + timedelta(hours=1))
-    counts = {(count.queue, count.state): (count.count, count.future) for count in app.jobs.counts()}
+    counts = {(count.queue, count.state): (count.count, count.scheduled) for count in app.jobs.counts()}
     assert counts == {
         ("a", State.PENDING): (5, 2),
         ("a", State.RUNNING): (1, 0),
@@ -171,7 +171,7 @@ def test_ages_and_due_times_are_by_the_databases_clock(
     table.add(1)
     table.add(1, run_at=table.now() + timedelta(seconds=100), created_at=table.now() + timedelta(seconds=100))
     [count] = app.jobs.counts()
-    assert (count.count, count.future) == (2, 1)
+    assert (count.count, count.scheduled) == (2, 1)
     assert len(app.jobs.list(older_than=0).items) == 1
 
 

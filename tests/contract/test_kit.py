@@ -17,10 +17,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from rowlock import App, Backoff, Context, Dead, JobGroup, Retry, Snooze, State, StopReason
-from rowlock.errors import EncodeError, NotMigrated, WrongDatabase
+from rowlock.errors import EncodeError, KitError, NotMigrated, WrongDatabase
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.claim import claim
-from rowlock.testing import KitError, TestApp, fault, servers
+from rowlock.testing import TestApp, fault, servers
 from rowlock.worker.registry import JobRegistry
 from support import databases, middleware
 
@@ -123,7 +123,7 @@ def test_a_lease_expires_by_the_test_clock(news: News, opened: Opened) -> None:
     publish = declared(news)
     with opened(leases="declared") as t:
         publish.enqueue(Article(1))
-        db = t.databases["default"]
+        db = t._test_databases["default"]
         assert len(db.run(claim, JobRegistry(news.app, db).source("default"), 1)) == 1  # by a worker that dies now
         assert t.drain() == 0
         t.advance(seconds=59)
@@ -701,7 +701,7 @@ def execute(t: TestApp, statement: sa.Executable) -> list[Any]:
         result = connection.execute(statement)
         return list(result) if result.returns_rows else []
 
-    return t.databases["default"].run(run)
+    return t._test_databases["default"].run(run)
 
 
 def rows(t: TestApp) -> list[Any]:

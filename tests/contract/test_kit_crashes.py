@@ -12,7 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from rowlock import App, Context, JobGroup
-from rowlock.testing import KitError, TestApp, assert_idempotent
+from rowlock.errors import KitError
+from rowlock.testing import TestApp, assert_idempotent
 
 pytestmark = pytest.mark.rest
 

@@ -28,8 +28,9 @@ from rowlock import (
     State,
     StopReason,
 )
+from rowlock.errors import KitError
 from rowlock.features.queue_tables.model.claim_forms import Form
-from rowlock.testing import KitError, TestApp
+from rowlock.testing import TestApp
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 FORMS = {"row lock": RowLock(), "lease": Lease(60), "advisory": AdvisoryLock("accounts-{account}")}
@@ -109,7 +110,7 @@ class Post:
             result = conn.execute(statement)
             return result.all() if isinstance(statement, sa.Select) else None
 
-        return t.databases["default"].run(run)
+        return t._test_databases["default"].run(run)
 
 
 @pytest.fixture(params=FORMS)

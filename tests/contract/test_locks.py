@@ -142,7 +142,7 @@ def test_two_workers_share_each_rate_and_each_concurrency(table: JobTable) -> No
     app = App("sqlite:///unused.db")
     app.limit("rate", rate=3, every="1m")
     app.limit("two", concurrency=2)
-    table.db.run(declare, app.declared_limits.values())
+    table.db.run(declare, app._declared_limits.values())
     rated, bounded = (table.add(4, wait_key=LIMITED, limit_name=name) for name in ("rate", "two"))
 
     assert take(table, 2) == rated[:2]

@@ -298,7 +298,7 @@ def family(t: TestApp, order: Any, rival: Rival) -> Callable[[], tuple[cancellin
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O9: on SQLite, these transactions exclude a rival")
 def test_a_child_that_moves_keeps_its_batch_open_and_is_stopped(t: TestApp, family: Any, rival: Rival) -> None:
     # contract: O9
-    db = t.databases["default"]
+    db = t._test_databases["default"]
     for before, after in BOTH_WAYS:
         for racing in each_gap():
             parent, child = family()
@@ -317,7 +317,7 @@ def test_a_replayed_parent_waits_for_the_cancel_of_a_child_that_has_moved(
     t: TestApp, family: Any, rival: Rival
 ) -> None:
     # contract: O9, U11
-    db, (parent, child) = t.databases["default"], family()
+    db, (parent, child) = t._test_databases["default"], family()
     rival.move(child, RUNNING)
     t.jobs.cancel(child)
     rival.move(child, PENDING)  # its settlement came just before the request

@@ -91,7 +91,7 @@ def paused(app: App) -> list[str]:
 def declare_limit(app: App, *names: str) -> None:
     app.limit("partner", concurrency=5)
     for name in names:
-        app.databases[name].run(limits.declare, app.declared_limits.values())
+        app.databases[name].run(limits.declare, app._declared_limits.values())
 
 
 def type_in(monkeypatch: pytest.MonkeyPatch, answer: str) -> None:
@@ -186,7 +186,7 @@ def test_show_prints_a_successors_arguments_only_on_request(shop: Shop, t: TestA
     charge = shop.charge.using(schema="hooli", key="k")
     show = ("jobs", "show", str(charge.enqueue(1).id), "--schema", "hooli")
     assert "successor_payload" not in cli(*show, "--payload").out
-    t.databases["default.hooli"].run(
+    t._test_databases["default.hooli"].run(
         lambda conn, _db: (
             conn.exec_driver_sql("UPDATE rowlock_job SET max_attempts = 2, attempt = 1, claimed_at = run_at").rowcount
         )

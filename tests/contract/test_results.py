@@ -87,7 +87,7 @@ def test_the_result_has_its_type_until_it_expires(case: TestApp, jobs: JobGroup)
         render.result(full.id)
     case.advance(hours=2)
     assert case.sweep().swept == 2
-    assert results(case.databases["default"]) == {}
+    assert results(case._test_databases["default"]) == {}
     assert case.jobs.get(full.id).state == "succeeded"
 
 
@@ -209,7 +209,7 @@ def test_a_job_whose_result_cannot_be_stored_is_dead_at_once(
         assert record.attempt == 1, name
         assert words in str(record.error_summary), name  # names the rule and no value, so it is kept
     assert {type(failure.exception) for failure in case.failures} == {ResultError}
-    assert results(case.databases["default"]) == {}
+    assert results(case._test_databases["default"]) == {}
 
 
 def test_strange_and_large_results_come_back_as_they_were(case: TestApp, jobs: JobGroup) -> None:

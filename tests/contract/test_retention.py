@@ -70,7 +70,7 @@ def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp) -> None
     # contract: N2
     active = (State.PENDING, State.RUNNING)
     ids = {state: add(case, state, age=3_651 * DAY, ended=None if state in active else 3_650 * DAY) for state in State}
-    case.databases["default"].run(failed_attempts.save, list(ids.values()), "failed")
+    case._test_databases["default"].run(failed_attempts.save, list(ids.values()), "failed")
 
     report = case.sweep()
 

@@ -55,7 +55,7 @@ class Shop:
 
     @property
     def db(self) -> Any:
-        return self.case.databases["default"]
+        return self.case._test_databases["default"]
 
     def after(self, seconds: float) -> list[tuple[str, int]]:
         self.ran.clear()

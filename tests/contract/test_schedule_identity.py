@@ -51,7 +51,7 @@ class Site:
             return [(row.run_at - START).total_seconds() for row in rows]
 
     async def start(self, app: App) -> Any:
-        service = schedulers.scheduler(self.case.databases["default"], app)
+        service = schedulers.scheduler(self.case._test_databases["default"], app)
         await self.step(0, service)
         return service
 
@@ -243,7 +243,7 @@ async def test_a_schedule_that_another_program_suspended_is_skipped_too(site: Si
     # contract: T16 T12
     await (await site.start(program("s"))).leave()
     await site.step(45, await site.start(program(job="other")))
-    assert schedulers.rows(site.case.databases["default"])["s"].next_at is None
+    assert schedulers.rows(site.case._test_databases["default"])["s"].next_at is None
     await site.step(20, await site.start(program()))
     await site.start(program("s"))
     assert site.runs() == [10, 20, 30, 40]

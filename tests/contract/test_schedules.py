@@ -58,7 +58,7 @@ class Office:
 
     @property
     def db(self) -> Database:
-        return self.case.databases["default"]
+        return self.case._test_databases["default"]
 
     def cursors(self) -> dict[str, cursors.Row]:
         return schedulers.rows(self.db)
@@ -537,7 +537,7 @@ def test_a_changed_schedule_is_refused_under_its_earlier_name_too(office: Office
     assert (
         changed.cursor("new").timing_hash
         == changed.cursor("old").timing_hash
-        == changed.jobs.jobs[0].schedule.fingerprint
+        == changed.jobs.jobs[0]._own_schedule.fingerprint
     )
 
 
@@ -601,7 +601,7 @@ def test_accept_and_forget_join_the_callers_transaction(office: Office) -> None:
         changed.case.schedules.accept("tick", connection=session)
         changed.case.schedules.forget("gone", connection=session)
     assert set(office.cursors()) == {"tick"}
-    assert office.cursor().timing_hash == changed.jobs.jobs[0].schedule.fingerprint
+    assert office.cursor().timing_hash == changed.jobs.jobs[0]._own_schedule.fingerprint
 
 
 def test_invalid_operations_are_refused(office: Office) -> None:

@@ -180,7 +180,7 @@ def test_a_directory_without_permission(tmp_path: Path, closed: str) -> None:
     try:
         os.seteuid(user or 65_534)  # permissions don't apply to root
         if closed == ".":
-            assert App().settings._file is None
+            assert App().settings._source_file is None
         else:
             with pytest.raises(SettingsError, match=r"config/setting\.json can't be read: Permission denied"):
                 App()

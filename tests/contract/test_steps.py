@@ -293,7 +293,7 @@ def test_an_attempt_that_has_lost_its_job_saves_nothing(shop: Shop) -> None:  # 
 def test_a_lost_reply_repeats_the_write_and_takes_one_signal(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: U4, U8
     monkeypatch.setattr(statements, "RETRY_S", 0)
-    db, failed = shop.t.databases["default"], set[str]()
+    db, failed = shop.t._test_databases["default"], set[str]()
     run, save = db.run, sql.save
     saved: list[str] = []
 
@@ -674,7 +674,7 @@ def test_a_wake_up_between_the_last_look_and_the_settlement_is_not_lost(
 ) -> None:  # contract: U9
     if is_control:  # treat a running job like one that has left
         monkeypatch.setattr(waking, "NOT_RUNNING", tuple(State))
-    db, raced = shop.t.databases["default"], set[str]()
+    db, raced = shop.t._test_databases["default"], set[str]()
 
     @shop.job()
     def order(ctx: Context, kind: str) -> None:

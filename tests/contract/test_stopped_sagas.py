@@ -107,7 +107,7 @@ def test_a_parent_waits_for_a_stopped_saga(shop: Shop, then: str) -> None:  # co
 def test_no_statement_makes_a_compensating_saga_due(shop: Shop) -> None:  # contract: L1, U18, U22
     order, jobs = declare(shop), shop.t.jobs
     jobs.cancel(id := stop(shop, order))
-    shop.t.databases["default"].run(sql.send, id, "packed", "true", None)  # a signal that commits late
+    shop.t._test_databases["default"].run(sql.send, id, "packed", "true", None)  # a signal that commits late
     for change in ("run_at = created_at", "run_at = created_at, hold = NULL, wait_key = ''"):
         with suppress(sa.exc.DBAPIError):
             shop.execute(f"UPDATE rowlock_job SET {change} WHERE state = 'pending'")
@@ -119,7 +119,7 @@ def test_no_statement_makes_a_compensating_saga_due(shop: Shop) -> None:  # cont
 def test_a_cancel_past_the_point_is_refused_or_discarded(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: O4
-    order, jobs, db = declare(shop, point=True), shop.t.jobs, shop.t.databases["default"]
+    order, jobs, db = declare(shop, point=True), shop.t.jobs, shop.t._test_databases["default"]
     shop.run(id := order.enqueue().id)
     with pytest.raises(InvalidState, match="point of no return"):
         jobs.cancel(id)
@@ -172,7 +172,7 @@ def test_explain_ignores_the_signature_of_a_compensating_saga(shop: Shop, app_fa
 
 
 def test_nothing_runs_beside_an_abandoned_handler(shop: Shop) -> None:  # contract: U21
-    id, jobs, db = stop(shop, declare(shop)), shop.t.jobs, shop.t.databases["default"]
+    id, jobs, db = stop(shop, declare(shop)), shop.t.jobs, shop.t._test_databases["default"]
     shop.execute("UPDATE rowlock_job SET error_category = 'abandoned'")
     worker = str(jobs.get(id).claimed_by)
     db.run(workers.write_alive, worker, "1", {})
@@ -185,7 +185,7 @@ def test_nothing_runs_beside_an_abandoned_handler(shop: Shop) -> None:  # contra
 
 
 def test_a_replayed_parent_leaves_an_abandoned_child_alone(shop: Shop) -> None:  # contract: U21
-    order, jobs, db = declare(shop), shop.t.jobs, shop.t.databases["default"]
+    order, jobs, db = declare(shop), shop.t.jobs, shop.t._test_databases["default"]
 
     @shop.job()
     def parent(ctx: Context) -> None:

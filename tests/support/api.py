@@ -21,11 +21,14 @@ from typing import Any, Literal, get_args, get_origin
 import sqlalchemy as sa
 from msgspec import inspect as schema
 
-from rowlock import App, Context, Job, QueueTable, types
+from rowlock import App, Context, Job, QueueTable, django, types
 from rowlock.cli.root import command
 from rowlock.django import config
 from rowlock.features.schedules.schedule import schedule_of
 from rowlock.model.settings.settings import _Sections
+from rowlock.model.settlement import Phase
+from rowlock.store.connections.database import Database
+from rowlock.store.schema import job as job_table
 from rowlock.testing import EnqueuedJob
 from rowlock.worker.monitoring.events import EVENTS
 from rowlock.worker.process.endpoint.backlog import Backlog
@@ -233,11 +236,16 @@ def _defaults() -> Iterator[str]:
         job, subscription = app.declare("job", max_attempts=1, timeout=1), app.subscribe(table)(_handler)
     schedule = schedule_of("@daily", {}, where="schedule")
     for label, value, options in (
-        ("job", job, types.DeclareOptions.__annotations__.keys() - {"max_attempts", "timeout", "accepts"}),
+        (
+            "job",
+            job,
+            types.DeclareOptions.__annotations__.keys() - {"max_attempts", "timeout", "accepts", "lock"},
+        ),
         ("subscription", subscription, types.SubscribeOptions.__annotations__),
         ("schedule", schedule, types.ScheduleOptions.__annotations__),
     ):
         yield from (f"{label}: {name} = {getattr(value, name)!r}" for name in sorted(options))
+    yield f"job: lock = {job._lock_template!r}"
     yield f"Django: MAX_ATTEMPTS = {config.DEFAULT_MAX_ATTEMPTS}"
     yield f"Django: TIMEOUT = {config.DEFAULT_TIMEOUT_S}"
 
@@ -251,16 +259,35 @@ def _metrics() -> list[str]:
     return sorted(f"{each.name}({', '.join(each.labels)}): {each.kind}" for each in every)
 
 
+def _outside_the_reference() -> Iterator[str]:
+    """Yield the public names that the reference describes only in words."""
+    yield from (f"rowlock.django.{name}" for name in ("app", "Backend") if name in django.__all__)
+    urls = ast.parse((ROOT / "src/rowlock/django/urls.py").read_bytes())  # an import would need Django's settings
+    yield from (f"rowlock.django.urls: {ast.unparse(each)}" for each in urls.body if isinstance(each, ast.Assign))
+    yield from (f"app.databases[name]: {line}" for line in members(Database)["engine"])
+
+
+def _columns() -> Iterator[str]:
+    """Yield the columns of `rowlock_job` that the reference lets people read, with their types."""
+    page = (ROOT / "docs/reference/tables.md").read_text(encoding="utf-8")
+    dialect = sa.make_url("postgresql://").get_dialect()()
+    for name in re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE):
+        column = job_table.c[name]
+        yield f"{name}: {column.type.compile(dialect)}" + ("" if column.nullable else ", NOT NULL")
+
+
 def described() -> str:
     """Return the text of the snapshot."""
     sections = {
         "Python": _python(),
+        "Other names": ["", *_outside_the_reference()],
         "Defaults of options": ["", *_defaults()],
         "Events of app.on": ["", *sorted(EVENTS)],
         "Settings": ["", *sorted(_settings(schema.type_info(_Sections)))],
         "OPTIONS of Django's backend": ["", *(f"{name}: {kind}" for name, (_, kind) in sorted(config._TYPES.items()))],
         "Commands": _commands(command, "rowlock"),
-        "Metrics": ["", *_metrics()],
+        "Metrics": ["", *_metrics(), f"rowlock_jobs: state of pending jobs = {' | '.join(Phase)}"],
+        "Readable columns of rowlock_job (types as in PostgreSQL)": ["", *_columns()],
     }
     return "\n".join([HEADER, *(line for title, lines in sections.items() for line in (f"\n# {title}", *lines)), ""])
 

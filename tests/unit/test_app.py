@@ -692,7 +692,7 @@ def test_records_are_read(news: News) -> None:
     assert [record.key for record in records.list(key="1", queue="default", state=State.PENDING).items] == ["1"]
     assert records.list(older_than=3600).items == []
     (count,) = records.counts()
-    assert (count.queue, count.state, count.count, count.future) == ("default", "pending", 4, 1)
+    assert (count.queue, count.state, count.count, count.scheduled) == ("default", "pending", 4, 1)
 
     async def scenario() -> None:
         assert await records.aget(done[0].id) == records.get(done[0].id)

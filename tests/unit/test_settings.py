@@ -255,10 +255,10 @@ def test_explicit_settings_are_tracked() -> None:
     # contract: M1, M2
     settings = Settings.load(TOUR)
     for path in ("job", "job.queues", "job.queues.billing", "job.workers", "database.default.url", "health.port"):
-        assert settings._given(path)
+        assert settings._has_setting(path)
     for path in ("job.queues.other", "job.overrun_ms", "job.sweep_ms", "database.reports", "nonsense"):
-        assert not settings._given(path)
-    assert not Settings.load()._given("job")
+        assert not settings._has_setting(path)
+    assert not Settings.load()._has_setting("job")
 
 
 def test_later_changes_of_the_object_do_not_matter() -> None:

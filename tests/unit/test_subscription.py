@@ -424,8 +424,8 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
     ]
     assert [each._is_async for each in jobs.subscriptions] == [False, True, False, False, True, False]
     assert [each._signature.wants_context for each in jobs.subscriptions] == [True, True, True, False, True, True]
-    assert many._read('{"to": "ann"}') == many_at_once._read('{"to": "ann"}') == Mail("ann")
-    assert nothing._read('{"to"') is None
+    assert many._read_payload('{"to": "ann"}') == many_at_once._read_payload('{"to": "ann"}') == Mail("ann")
+    assert nothing._read_payload('{"to"') is None
 
 
 def refused(text: str, table: QueueTable = PAYLOAD, **options: Any) -> str:
@@ -498,26 +498,31 @@ def test_a_payload_is_decoded_strictly() -> None:
     # contract: Q4 Q7 W5
     send = taking(Mail)
     assert not send._takes_row
-    assert send._read('{"to": "ann"}') == send._read(b'{"to":"ann"}') == Mail("ann")
-    assert taking(Note)._read('{"text": "x"}') == {"text": "x"}
+    assert send._read_payload('{"to": "ann"}') == send._read_payload(b'{"to":"ann"}') == Mail("ann")
+    assert taking(Note)._read_payload('{"text": "x"}') == {"text": "x"}
     for corrupt in ('{"to": 1}', '{"to": "ann", "cc": "bob"}', "{", b"\xff", None, 5, json.dumps([])):
         with pytest.raises(CorruptPayload):
-            send._read(corrupt)
+            send._read_payload(corrupt)
 
 
 def test_a_plain_payload_is_what_is_stored() -> None:
     # contract: Q4 Q7
     text, raw = taking(str), taking(bytes)
-    assert text._read("é") == text._read("é".encode()) == text._read(memoryview("é".encode())) == "é"
-    assert raw._read("é") == raw._read("é".encode()) == "é".encode()
-    assert raw._read(b"\xff") == b"\xff"
-    assert type(raw._read(memoryview(b"a"))) is bytes
+    assert (
+        text._read_payload("é")
+        == text._read_payload("é".encode())
+        == text._read_payload(memoryview("é".encode()))
+        == "é"
+    )
+    assert raw._read_payload("é") == raw._read_payload("é".encode()) == "é".encode()
+    assert raw._read_payload(b"\xff") == b"\xff"
+    assert type(raw._read_payload(memoryview(b"a"))) is bytes
     for corrupt in b"\xff", "\ud800":
         with pytest.raises(CorruptPayload, match=r"the payload in mail\.body isn't valid UTF-8"):
-            text._read(corrupt)
+            text._read_payload(corrupt)
     for nothing in None, 5:
         with pytest.raises(CorruptPayload, match=r"mail\.body is NULL or a number"):
-            raw._read(nothing)
+            raw._read_payload(nothing)
 
 
 RAW = {"id": 1, "kind": "a", "body": "hello", "extra": {"n": 1}, "sent_at": None, "owner_id": 7}
@@ -528,8 +533,8 @@ def test_a_row_may_be_a_mapping(annotation: Any) -> None:
     # contract: Q4
     rows = taking(annotation, ROWS)
     assert rows._takes_row
-    assert rows._read(RAW) == RAW
-    assert rows._read(RAW) is not RAW
+    assert rows._read_payload(RAW) == RAW
+    assert rows._read_payload(RAW) is not RAW
 
 
 @pytest.fixture
@@ -544,7 +549,7 @@ def engine() -> Iterator[sa.Engine]:
 
 def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
     # contract: Q4
-    row = taking(MailJob, ROWS)._read(RAW)
+    row = taking(MailJob, ROWS)._read_payload(RAW)
     state: Any = sa.inspect(row)
     assert state.detached
     assert not state.modified
@@ -557,7 +562,7 @@ def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
         row.extra["n"] = 2  # a type that tracks changes within
         row.text = "new"
     with Session(engine) as session:
-        merged = session.merge(taking(MailJob, ROWS)._read(RAW | {"body": "newer", "extra": {"n": 2}}))
+        merged = session.merge(taking(MailJob, ROWS)._read_payload(RAW | {"body": "newer", "extra": {"n": 2}}))
         assert session.scalars(sa.select(MailJob.text)).all() == ["newer"]
         assert merged.extra == {"n": 2}
 
@@ -581,7 +586,7 @@ def test_a_row_has_the_mapped_class_of_its_table(engine: sa.Engine) -> None:
         goal: Mapped[str]
         __mapper_args__ = {"polymorphic_identity": "trip"}
 
-    read = taking(Task, QueueTable(Task, id="id"))._read
+    read = taking(Task, QueueTable(Task, id="id"))._read_payload
     call = read({"id": 1, "kind": "call", "number": "112"})
     assert type(call) is Call
     assert call.number == "112"
@@ -615,7 +620,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet(jobs: JobGroup) -> None
         __tablename__ = "other"
         id: Mapped[int] = mapped_column(primary_key=True)
 
-    assert work._read({"id": 1, "other_id": 2}).other_id == 2
+    assert work._read_payload({"id": 1, "other_id": 2}).other_id == 2
 
 
 # --- applications (J11, Q3) ----------------------------------------------------------------------------------

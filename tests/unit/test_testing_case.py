@@ -15,8 +15,8 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, Job, State
-from rowlock.errors import DirectCall, EncodeError, MissingDriver, WrongDatabase
-from rowlock.testing import KitError, TestApp
+from rowlock.errors import DirectCall, EncodeError, KitError, MissingDriver, WrongDatabase
+from rowlock.testing import TestApp
 
 
 @pytest.fixture

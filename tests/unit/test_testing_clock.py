@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.errors import ArgumentError
-from rowlock.testing import KitError, TestApp
+from rowlock.errors import ArgumentError, KitError
+from rowlock.testing import TestApp
 from rowlock.testing.clock import FrozenClock
 from support.zygote import run_python
 

@@ -34,7 +34,7 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
 
     with closing(application_for(app, database)) as loaded_app:
         batch = loaded_app.batches.get(id, database=database)
-        hint = pick(loaded_app.databases, database).command_hint("jobs", "explain", batch.waits_for)
+        hint = pick(loaded_app.databases, database).command_hint("jobs", "explain", batch.waits_for_id)
     if json:
         output.document(asdict(batch))
         return
@@ -49,4 +49,4 @@ def _sentence(batch: BatchStatus, hint: str) -> str:
     if not left:
         return f"all jobs of batch {batch.id} have ended, and a worker will soon enqueue job {batch.job!r}"
     count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
-    return f"batch {batch.id} is open: {count} ended, for example job {batch.waits_for}. {hint}"
+    return f"batch {batch.id} is open: {count} ended, for example job {batch.waits_for_id}. {hint}"

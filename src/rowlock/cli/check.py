@@ -70,8 +70,8 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
             output.note(f"retention: {sentence}")
         counts = {"job": len({job.name for job in app.declared_jobs.values()}), "subscription": len(app.subscriptions)}
         there = [counted(number, what) for what, number in counts.items() if number or what == "job"]
-        if app.settings._file is not None:
-            output.note(f"read the settings from {app.settings._file}")
+        if app.settings._source_file is not None:
+            output.note(f"read the settings from {app.settings._source_file}")
         output.note(f"all is well: {', '.join(there)}, {counted(len(app.databases), 'database')}")
 
 

@@ -311,8 +311,7 @@ def note_unknown(loaded_app: App, job: str | None) -> None:
 
 def count_as_json(count: Count) -> dict[str, Any]:
     """Return a count with its numbers of due, retrying, waiting and scheduled jobs."""
-    fields = {name: value for name, value in asdict(count).items() if name != "future"}
-    return {**fields, "due": count.due, "scheduled": count.scheduled}
+    return {**asdict(count), "due": count.due}
 
 
 def _count(count: Count) -> tuple[str, ...]:

@@ -305,7 +305,7 @@ def _trigger(expr: str, timezone: str | None) -> Trigger:
 
 
 def _document(info: ScheduleInfo) -> dict[str, Any]:
-    fields = {name: value for name, value in asdict(info).items() if name not in ("arguments", "cause")}
+    fields = {name: value for name, value in asdict(info).items() if name != "arguments"}
     return fields | {"lag": info.lag.total_seconds()}
 
 

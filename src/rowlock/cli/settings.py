@@ -30,7 +30,7 @@ def settings(app: Application = None, json: Json = False) -> None:
     loaded_app = application(app)
     effective = loaded_app.settings._as_effective()
     for name, db in loaded_app.databases.items():
-        if db.tenant is None and not loaded_app.settings._given(f"database.{name}.url"):  # given in code
+        if db.tenant is None and not loaded_app.settings._has_setting(f"database.{name}.url"):  # given in code
             url = masked(db.url.render_as_string(hide_password=True))
             effective["database"].setdefault(name, {})["url"] = url
     if json:
@@ -51,7 +51,7 @@ def settings(app: Application = None, json: Json = False) -> None:
 
 
 def _origin(loaded_app: App, path: str) -> str:
-    if loaded_app.settings._given(path):
+    if loaded_app.settings._has_setting(path):
         return loaded_app.settings.origin
     return "code" if path.startswith("database.") and path.endswith(".url") else "default"
 

@@ -88,7 +88,7 @@ def _of_queues(app: AppView) -> Iterator[str]:
 
 def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
     """Yield the reasons why a handler could never start. Without this check, its jobs would be retried forever."""
-    if why := job._wrong_limit(app.declared_limits):
+    if why := job._wrong_limit(app._declared_limits):
         yield "limit", why
     db = databases.get(job.database)
     if db is None:

@@ -27,9 +27,9 @@ def shared_connection(
         if call._placeholder is not None:
             hint = call._placeholder._hint()  # noqa: SLF001
             raise ArgumentError(f"Job {call.job.name!r}: parameter {call.job._parameters.late!r} is missing ({hint}).")
-        if call.job is job and call._options is options:
+        if call.job is job and call._call_options is options:
             continue
-        job, options, first = call.job, call._options, calls[0].job
+        job, options, first = call.job, call._call_options, calls[0].job
         if declared.get(job.name) is not job:
             raise ArgumentError(
                 f"{who}: job {job.name!r} belongs to another application. Use that application to enqueue it."
@@ -40,11 +40,11 @@ def shared_connection(
                 f"{job.database!r}. They can't commit together, so enqueue them separately."
             )
         own = options.get("connection", connection)
-        differs = not detached and options.get("detached") != calls[0]._options.get("detached")
+        differs = not detached and options.get("detached") != calls[0]._call_options.get("detached")
         if differs or (connection is not None and own is not connection):
             raise ArgumentError(
                 f"{who}: item {index} (job {job.name!r}) was prepared for another transaction. Pass connection= or "
                 f"detached= to {who}, not to the items."
             )
         connection = own
-    return connection, detached or "detached" in calls[0]._options
+    return connection, detached or "detached" in calls[0]._call_options

@@ -130,9 +130,9 @@ class StepsOfJobs(Protocol):
         self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any
     ) -> Awaitable[int]: ...
 
-    def _read(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any: ...
+    def _read_published(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any: ...
 
-    def _aread(
+    def _aread_published(
         self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any
     ) -> Awaitable[Any]: ...
 
@@ -163,7 +163,7 @@ class Enqueuer(Protocol):
         ...
 
     @property
-    def declared_limits(self) -> Mapping[str, Limit]:
+    def _declared_limits(self) -> Mapping[str, Limit]:
         """The limits by name."""
         ...
 
@@ -194,7 +194,7 @@ class Call(msgspec.Struct, Generic[H], frozen=True, gc=False):
 
     job: Job[Any, H]
     _request: EnqueueRequest
-    _options: Mapping[str, Any]
+    _call_options: Mapping[str, Any]
     """The arguments of `using`, with `connection` and `detached`."""
     _placeholder: LateArgument | None = None
     """The stand-in for an argument that is still missing. Such a call can't be enqueued directly."""
@@ -212,7 +212,7 @@ class ConfiguredJob(Generic[P, H]):
 
     def __init__(self, job: Job[Any, H], options: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         self._job = job
-        self._options = options
+        self._call_options = options
         self._fields = fields
 
     def using(
@@ -243,7 +243,7 @@ class ConfiguredJob(Generic[P, H]):
             NotIncluded: No application has included the job's group.
         """
         job = self._job
-        given: dict[str, Any] = {**self._options, **options}
+        given: dict[str, Any] = {**self._call_options, **options}
         joined = {name: given.pop(name) for name in ("connection", "detached") if name in given}
         if connection is not None:
             joined["connection"] = connection
@@ -400,12 +400,12 @@ class ConfiguredJob(Generic[P, H]):
             RowlockError: The errors of `enqueue` that are about the connection.
         """
         key = self._fields.get("key")
-        return self._app().steps._send(self._job, self._options, key, signal, value, id, dedupe)  # noqa: SLF001
+        return self._app().steps._send(self._job, self._call_options, key, signal, value, id, dedupe)  # noqa: SLF001
 
     async def asignal(self, signal: Signal[In], value: In, *, id: int | None = None, dedupe: str | None = None) -> int:
         """`signal` for async code, with the same arguments, result and errors."""
         key = self._fields.get("key")
-        return await self._app().steps._asend(self._job, self._options, key, signal, value, id, dedupe)  # noqa: SLF001
+        return await self._app().steps._asend(self._job, self._call_options, key, signal, value, id, dedupe)  # noqa: SLF001
 
     def published(
         self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
@@ -431,14 +431,16 @@ class ConfiguredJob(Generic[P, H]):
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
         """
         key = self._fields.get("key")
-        return self._app().steps._read(self._job, self._options, key, published, id, until, timeout)
+        return self._app().steps._read_published(self._job, self._call_options, key, published, id, until, timeout)
 
     async def apublished(
         self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
     ) -> Out | None:
         """`published` for async code, with the same arguments, result and errors."""
         key = self._fields.get("key")
-        return await self._app().steps._aread(self._job, self._options, key, published, id, until, timeout)  # noqa: SLF001
+        return await self._app().steps._aread_published(
+            self._job, self._call_options, key, published, id, until, timeout
+        )
 
     def _app(self) -> Enqueuer:
         return self._job._app()  # noqa: SLF001 - `Job` overrides this method
@@ -468,7 +470,7 @@ class ConfiguredJob(Generic[P, H]):
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {with_stop(error)}{hint}",)
             raise
         is_missing = parameters.late is not None and arguments.get(parameters.late) is parameters.placeholder
-        return Call(job, request, self._options, parameters.placeholder if is_missing else None)
+        return Call(job, request, self._call_options, parameters.placeholder if is_missing else None)
 
     def _request(self, payload: str, passed: Collection[str]) -> EnqueueRequest:
         """Return the request for a payload that has the parameters `passed`, with all options."""
@@ -477,7 +479,7 @@ class ConfiguredJob(Generic[P, H]):
         request = EnqueueRequest(payload, fingerprint, None, None, None, job.priority, job.queue, None)
         if job.expires is not None:
             request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
-        if job.lock is not None or job.limit is not None:
+        if job._lock_template is not None or job.limit is not None:
             lock, limit = job._limits_of(payload)
             request = msgspec.structs.replace(request, lock=lock, limit=limit)
         return msgspec.structs.replace(request, **self._fields) if self._fields else request
@@ -505,9 +507,11 @@ class ConfiguredJob(Generic[P, H]):
                 "jobs together."
             )
         if not self._fields:
-            return Call(call.job, call._request, {**self._options, **call._options}, call._placeholder)
-        both = self.using(**call._options)
-        return Call(call.job, msgspec.structs.replace(call._request, **both._fields), both._options, call._placeholder)
+            return Call(call.job, call._request, {**self._call_options, **call._call_options}, call._placeholder)
+        both = self.using(**call._call_options)
+        return Call(
+            call.job, msgspec.structs.replace(call._request, **both._fields), both._call_options, call._placeholder
+        )
 
 
 class Job(ConfiguredJob[P, H]):
@@ -555,9 +559,9 @@ class Job(ConfiguredJob[P, H]):
         self.aliases: tuple[str, ...] = policy.aliases
         self._names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
-        self.schedule: Any = schedule
+        self._own_schedule: Any = schedule
         """The validated schedule, with its `catch_up`, `catch_up_max` and `overlap`. None if the job has none."""
-        self.lock: Template | None = policy.lock
+        self._lock_template: Template | None = policy.lock
         self.limit: str | None = policy.limit
         """The name of the job's limit."""
         self._read_codecs = read_codecs
@@ -749,11 +753,11 @@ class Job(ConfiguredJob[P, H]):
 
     def _limit_texts(self) -> tuple[str | None, str | None]:
         """Return the unfilled templates of the lock and the limit."""
-        lock = None if self.lock is None else self.lock.text
+        lock = None if self._lock_template is None else self._lock_template.text
         return lock, None if self.limit is None else self._limit(self.limit).text
 
     def _limit(self, name: str) -> Limit:
-        limits = self._app().declared_limits
+        limits = self._app()._declared_limits
         if why := self._wrong_limit(limits):
             raise DeclarationError(why)
         return limits[name]

@@ -4,7 +4,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rowlock.errors import KitError
     from rowlock.testing.case import Failure, TestApp
     from rowlock.testing.finding import EnqueuedJob
     from rowlock.testing.handlers import context, fault
@@ -13,7 +12,6 @@ else:
     _MODULES = {
         "EnqueuedJob": "testing.finding",
         "Failure": "testing.case",
-        "KitError": "errors",
         "TestApp": "testing.case",
         "assert_idempotent": "testing.idempotent",
         "context": "testing.handlers",
@@ -33,7 +31,6 @@ else:
 __all__ = [
     "EnqueuedJob",
     "Failure",
-    "KitError",
     "TestApp",
     "assert_idempotent",
     "context",

@@ -30,7 +30,7 @@ class CaseAppView:
     declared_jobs: Mapping[str, Job[Any, Any]]
     subscriptions: Sequence[Subscription[Any]]
     declared_queues: Mapping[str, int | None]
-    declared_limits: Mapping[str, Limit]
+    _declared_limits: Mapping[str, Limit]
     databases: Mapping[str, Database]
     settings: Settings
     _binding: Binding
@@ -76,7 +76,7 @@ def app_view_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseAppView
         declared_jobs=app.declared_jobs,
         subscriptions=app.subscriptions,
         declared_queues=app.declared_queues,
-        declared_limits=app.declared_limits,
+        _declared_limits=app._declared_limits,
         databases=case.databases,
         settings=routing.settings_of(app),
         _binding=app._binding,

@@ -150,7 +150,7 @@ class TestApp:
         self.__exit__(type, error, traceback)
 
     @property
-    def databases(self) -> Mapping[str, Database]:
+    def _test_databases(self) -> Mapping[str, Database]:
         """The test's databases by name. Raises `KitError` outside of the block."""
         return self._opened().databases
 
@@ -417,9 +417,9 @@ class TestApp:
 
     def _one(self, name: str | None) -> Database:
         try:
-            return pick(self.databases, name)
+            return pick(self._test_databases, name)
         except DeclarationError:
-            there = ", ".join(self.databases) or "none"
+            there = ", ".join(self._test_databases) or "none"
             raise ArgumentError(
                 f"The application has no database {shown(name or 'default')}. Its databases are: {there}."
             ) from None
@@ -428,7 +428,7 @@ class TestApp:
         finding.require_job(job)
         if self.app.declared_jobs.get(job.name) is not job:
             raise ArgumentError(f"Job {job.name!r} isn't in this application. Pass its group to app.include().")
-        return in_current_schema(self.databases, self._one(job.database).name)
+        return in_current_schema(self._test_databases, self._one(job.database).name)
 
     def _may_drain(self, limit: int) -> None:
         check_int(limit, what="limit", low=1, high=MAX_LIMIT, error_class=ArgumentError)
@@ -461,7 +461,7 @@ class TestApp:
 
     async def _restrict(self, worker: Worker, only: Job[Any, Any] | None, *, with_schedules: bool) -> None:
         """Limit a drain to the job `only`, or else to all jobs and the queue tables that exist."""
-        for name, db in self.databases.items():
+        for name, db in self._test_databases.items():
             await self._begin_schedules(db)
             worker.jobs[name].restrict(only, may_enqueue=with_schedules)
             if only is not None:
@@ -489,8 +489,8 @@ class TestApp:
     def _record(self, error: BaseException, context: Context) -> JobRecord:
         subscription = rows.subscription_of(self.app.subscriptions, context)
         if subscription is None:
-            return self.databases[context.database].run(records.get, context.id)
-        return self.databases[subscription.database].run(rows.failed_row, subscription, context, error)
+            return self._test_databases[context.database].run(records.get, context.id)
+        return self._test_databases[subscription.database].run(rows.failed_row, subscription, context, error)
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:
         if asyncio._get_running_loop() is not None:  # noqa: SLF001 - exported

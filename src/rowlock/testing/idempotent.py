@@ -54,7 +54,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
         for at in range(1, clean.passed + 1):
             for restore in restores:
                 restore()
-            for db in t.databases.values():
+            for db in t._test_databases.values():
                 db.version_sets.clear()  # clear the cache, so that the next claim stores the deleted rows again
             crashes = Crashes(job, at)
             found = _run(t, job, id_, crashes, observe)
@@ -76,7 +76,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
 
 def _schemas_by_engine(t: TestApp) -> Iterable[tuple[Engine, set[str | None]]]:
     found: dict[object, tuple[Engine, set[str | None]]] = {}
-    for name, db in t.databases.items():
+    for name, db in t._test_databases.items():
         found.setdefault(db.target, (t.engine(name), {None}))[1].add(db.schema)
     return found.values()
 
@@ -101,7 +101,7 @@ def _run(
         for _ in range(ROUNDS):
             with job._override_handler(crashes.handler()), crashes.watched():  # noqa: SLF001
                 t.drain()
-            record = t.jobs.get(id, database=in_current_schema(t.databases, job.database).name)
+            record = t.jobs.get(id, database=in_current_schema(t._test_databases, job.database).name)
             if record.state is not State.PENDING:
                 return record.state, observe()
             t.advance(max((record.run_at or t.now) - t.now, timedelta(0)))

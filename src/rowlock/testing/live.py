@@ -82,7 +82,7 @@ def _unfinished_work(app: CaseAppView) -> list[str]:
         f"{number} {count.state} in queue {count.queue!r}"
         for db in app.databases.values()
         for count in db.run(counts)
-        if count.state in {State.PENDING, State.RUNNING} and (number := count.count - count.future)
+        if (number := count.count if count.state is State.RUNNING else count.due)
     ]
     return records + [
         f"{counted(number, 'row')} of {each.name!r}"

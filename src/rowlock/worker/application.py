@@ -42,7 +42,7 @@ class AppView(Protocol):
         ...
 
     @property
-    def declared_limits(self) -> Mapping[str, Limit]:
+    def _declared_limits(self) -> Mapping[str, Limit]:
         """The limits that `app.limit(…)` declared, by name."""
         ...
 

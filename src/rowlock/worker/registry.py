@@ -119,7 +119,7 @@ class JobRegistry:
         self.versions = ByVersion(known)
         """All jobs that this application knows, including those whose handlers are in another program."""
         used = {job.limit for job in known.values()}
-        self.limits = [limit for name, limit in sorted(app.declared_limits.items()) if name in used]
+        self.limits = [limit for name, limit in sorted(app._declared_limits.items()) if name in used]
         """The concurrency and rate limits that the known jobs use."""
         self._timeout_max_ms = settings.timeout_max_ms
         self._keep_texts = settings.errors == "full"

@@ -18,7 +18,7 @@ from rowlock.store.admin.records import JobRecord
 from rowlock.store.workers import WorkerInfo
 
 T = TypeVar("T")
-FAILURE_KEY = attrgetter("job", "state", "category", "error")
+FAILURE_KEY = attrgetter("job", "state", "error_category", "error_class")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ def sum_counts(found: Mapping[str, Iterable[Count]]) -> list[Count]:
         replace(
             counts[0],
             count=sum(each.count for each in counts),
-            future=sum(each.future for each in counts),
+            scheduled=sum(each.scheduled for each in counts),
             retrying=sum(each.retrying for each in counts),
             waiting=sum(each.waiting for each in counts),
             estimated=any(each.estimated for each in counts),
@@ -88,7 +88,7 @@ def shared_failures(
     for group, record in zip(groups, latest, strict=True):
         newest, count = group[0][1], sum(each.count for _, each in group)
         first = min((each.first for _, each in group if each.first), default=None)
-        cause, schemas = (newest.job, newest.state, newest.category, newest.error), tuple(name for name, _ in group)
+        cause, schemas = FAILURE_KEY(newest), tuple(name for name, _ in group)
         compensated = sum(each.compensated for _, each in group)
         sums.append(SharedFailure(*cause, count, first, newest.last, record, compensated, schemas))
     return sorted(sums, key=_failed_at, reverse=True)

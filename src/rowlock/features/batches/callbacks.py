@@ -51,7 +51,7 @@ def callback_of(then: object) -> Call:
             "enqueued exactly once. Remove that option."
         )
     call._request.check_expiry(call.job.name, None)
-    return Call(call.job, call._request, call._options)
+    return Call(call.job, call._request, call._call_options)
 
 
 def begin(conn: Connection, db: SqlContext, then: Call) -> int:
@@ -61,7 +61,7 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     values: dict[str, Any] = {}
     if parameters.first == parameters.late:
         texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
-        templates = {name: text for name, text in texts if text and not then._options.get(name)}
+        templates = {name: text for name, text in texts if text and not then._call_options.get(name)}
     if templates:
         known = parameters.template_values(then._request.payload)
         values = {name: value for name, value in known.items() if not parameters.is_field(name)}

@@ -102,7 +102,7 @@ class BatchStatus:
     """Jobs that keep the batch open until somebody replays or purges them."""
     waiting: int
     """Pending and running jobs."""
-    waits_for: int | None
+    waits_for_id: int | None
     """The id of an unfinished job of the batch, preferably a blocked job."""
     callback_id: int | None
     """The id of the callback job, or of the parent. None while the batch is open."""

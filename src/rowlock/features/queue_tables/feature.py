@@ -43,7 +43,7 @@ class QueueTablesFeature(ConsumerFeature):
                 each.name,
                 each.database,
                 each.table.name,
-                each.table._done,
+                each.table._done_condition,
                 slots,
                 partial(_finding, each),
                 partial(count_rows, each),

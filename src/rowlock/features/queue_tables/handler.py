@@ -42,7 +42,7 @@ def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
     def read(payload: Any) -> Any:
         if payload is UNREADABLE:
             raise CorruptPayload("a value in the row", "doesn't fit its column's type", "fix the row, or delete it")
-        return subscription._read(payload)
+        return subscription._read_payload(payload)
 
     return read
 

@@ -163,7 +163,7 @@ class Lifecycle:
         return None if self.ttl is None else self.ttl.expire_after
 
     @property
-    def _column(self) -> object:
+    def _time_column(self) -> object:
         """The column from which a row's age is counted: `created_at`, or that of the ttl."""
         return CREATED_AT if self.ttl is None else self.ttl.column
 

@@ -244,7 +244,7 @@ def _subject(
         table,
         lifecycle,
         keys=keys_of(table, what=what),
-        time=time_of(given, table, column or lifecycle._column, what=what),
+        time=time_of(given, table, column or lifecycle._time_column, what=what),
         window=lifecycle._window,
         when=conditions_of(given, table, lifecycle._only_when, what=what),
     )

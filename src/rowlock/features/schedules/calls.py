@@ -33,7 +33,7 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
     if call is None:
         raise ArgumentError(f"{where}: `call` is a {type(given).__name__}. Pass a job, or job.prepare(…).")
     shared_connection([call], jobs, None, False, who=where)
-    for option, value in call._options.items():
+    for option, value in call._call_options.items():
         if option in _UNSUPPORTED and value is not None:
             raise ArgumentError(f"{where}: a scheduled call can't have `{option}`. Remove it from using(…).")
         if isinstance(value, datetime):
@@ -45,7 +45,7 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
 
 def encode_call(call: Call) -> str:
     """Return a call as ASCII JSON, because the caller's connection may use a limited character set."""
-    given = {**call._options, "key": call._request.key, "headers": json.loads(call._request.headers or "null")}
+    given = {**call._call_options, "key": call._request.key, "headers": json.loads(call._request.headers or "null")}
     options = {
         name: value.total_seconds() if isinstance(value, timedelta) else value
         for name, value in given.items()

@@ -71,7 +71,7 @@ class DeclaredSchedules:
                 what = "the name" if each == name else f"the alias {shown(each)}"
                 raise DeclarationError(f"{where}: {what} is taken by {other.where}. Rename one of them.")
         call = checked_call(given, self._jobs(), where=where)
-        if call._options.get("schema") is not None:
+        if call._call_options.get("schema") is not None:
             raise DeclarationError(
                 f"{where}: declared schedules run in the main schema. For a tenant's schema, use app.schedules.put."
             )
@@ -91,7 +91,7 @@ class DeclaredSchedules:
 
     def check_job(self, job: Job[Any, Any]) -> None:
         """Raise `DeclarationError` if a new job's schedule would have the name of another schedule."""
-        if job.schedule is not None and (taken := self._named.keys() & job._names):
+        if job._own_schedule is not None and (taken := self._named.keys() & job._names):
             raise DeclarationError(
                 f"{job._where}: {self._named[min(taken)].where} has the same name. Rename one of them."
             )
@@ -99,8 +99,8 @@ class DeclaredSchedules:
     def get(self, name: str) -> Definition | None:
         """Return the schedule with this name or alias, or None."""
         job = self._jobs().get(name)
-        if job is not None and job.schedule is not None:
-            found = Definition(job._names, job, job.schedule, self._calls.get(job.name, job.prepare), job._where)
+        if job is not None and job._own_schedule is not None:
+            found = Definition(job._names, job, job._own_schedule, self._calls.get(job.name, job.prepare), job._where)
         elif (found := self._named.get(name)) is None:
             return None
         return replace(found, schedule=found.schedule.with_default_zone(self.timezone()))

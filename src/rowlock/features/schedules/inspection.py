@@ -101,8 +101,6 @@ class ScheduleInfo:
     """The `by` of that pause, or None."""
     problem: str | None
     """Why the schedule is changed, gone or broken, and what to do."""
-    cause: str | None = field(repr=False)
-    """`problem` without the advice."""
     arguments: str | None = field(repr=False)
     """The arguments as a JSON object, or None if they are unknown."""
 
@@ -170,7 +168,6 @@ def _describe(
             paused_at=paused.paused_at if paused else None,
             paused_by=paused.paused_by if paused else None,
             problem=f"{cause}; {ADVICE}" if state is ScheduleState.BROKEN else cause,
-            cause=cause,
             arguments=arguments,
         )
 

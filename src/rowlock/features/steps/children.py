@@ -63,7 +63,7 @@ def check(app: StepsApp, db: Database, calls: Sequence[Call]) -> None:
     for call in calls:
         if call._request.batch is not None or call._request.debounce_ms:
             raise ArgumentError(f"Child {call.job.name!r} can't have a batch or a debounce. Remove that option.")
-    for call in {(call.job, call._options.get("schema")): call for call in calls}.values():
+    for call in {(call.job, call._call_options.get("schema")): call for call in calls}.values():
         if of_call(app.databases, call).name != db.name:
             raise ArgumentError(
                 f"Child {call.job.name!r} is in another database or schema than its parent. Use {db.name!r}."

@@ -47,7 +47,7 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
         "max_attempts": job.max_attempts,
         "timeout_ms": max(record.timeout_ms, job._timeout_ms),  # the enqueue may have asked for a longer one
     }
-    if job.lock or job.limit:  # follow the arguments, but otherwise keep a lock that the enqueue has named
+    if job._lock_template or job.limit:  # follow the arguments, but otherwise keep a lock that the enqueue has named
         lock, limit = job._limits_of(job._parameters.encode(job._decode(record.fingerprint, record.payload)))
         columns |= {} if request.lock == lock else {"lock_name": request.lock}
         columns |= {} if request.limit == limit else {"limit_name": request.limit}

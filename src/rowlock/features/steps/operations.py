@@ -180,13 +180,15 @@ class Steps:
 
         return Write(self._app._binding, db, operation(), "detached" in options)
 
-    def _read(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
+    def _read_published(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
         db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
         while pause_s := reader.pause_after(db.run(reader.poll)):
             time.sleep(pause_s)
         return reader.value
 
-    async def _aread(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
+    async def _aread_published(
+        self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any
+    ) -> Any:
         db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
         while pause_s := reader.pause_after(await db.aread_concurrently(reader.poll)):  # noqa: ASYNC110 - a poll
             await asyncio.sleep(pause_s)

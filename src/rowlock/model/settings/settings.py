@@ -146,7 +146,10 @@ class _Sections(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Settings(_Sections, frozen=True, kw_only=True):
-    """The settings of a deployment, including defaults. Each is an attribute, as in `settings.job.poll_ms`."""
+    """The settings of a deployment, including defaults. Each is an attribute, as in `settings.job.poll_ms`.
+
+    The paths in the reference of settings are public. The classes of the sections, and their other members, aren't.
+    """
 
     origin: str = "settings"
     """The path of the settings file, or "settings" if the settings were passed in code."""
@@ -180,7 +183,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         """Return a copy with `job.errors` taken from `App(errors=…)`. Raises `SettingsError`."""
         if errors is None:
             return self
-        if self._given("job.errors"):
+        if self._has_setting("job.errors"):
             raise SettingsError(
                 f"{self.origin}: job.errors is set both here and as App(errors=…). Set it in one place."
             )
@@ -189,9 +192,9 @@ class Settings(_Sections, frozen=True, kw_only=True):
 
     def _with_strict(self) -> Settings:
         """Return a copy with `job.strict` set. Raises `SettingsError` if the settings turn it off."""
-        if self._given("job.strict") and not self.job.strict:
+        if self._has_setting("job.strict") and not self.job.strict:
             raise SettingsError(f"{self.origin}: job.strict is false, but App has strict=True. Set it in one place.")
-        unknown_ms = self.job.unknown_ms if self._given("job.unknown_ms") else 0
+        unknown_ms = self.job.unknown_ms if self._has_setting("job.unknown_ms") else 0
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, strict=True, unknown_ms=unknown_ms))
 
     def _with_workers(self, slots: int, queues: Mapping[str, int]) -> Settings:
@@ -204,7 +207,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         changes = {
             name: value
             for name, value in defaults.items()
-            if value != getattr(self.job, name) and not self._given(f"job.{name}")
+            if value != getattr(self.job, name) and not self._has_setting(f"job.{name}")
         }
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, **changes)) if changes else self
 
@@ -225,17 +228,17 @@ class Settings(_Sections, frozen=True, kw_only=True):
         """Return the concurrency of `queue`, per process."""
         return self.job.queues.get(queue, self.job.workers)
 
-    def _given(self, path: str) -> bool:
+    def _has_setting(self, path: str) -> bool:
         """Return whether the setting at `path`, such as `job.queues.billing`, was set explicitly."""
         return path in self._paths
 
     @property
     def _given_lease(self) -> timedelta | None:
         """`job.lease_ms` if it was set explicitly, else None."""
-        return timedelta(milliseconds=self.job.lease_ms) if self._given("job.lease_ms") else None
+        return timedelta(milliseconds=self.job.lease_ms) if self._has_setting("job.lease_ms") else None
 
     @property
-    def _file(self) -> str | None:
+    def _source_file(self) -> str | None:
         """The path of the file that the settings came from, or None."""
         return None if self.origin == "settings" else self.origin
 

@@ -49,7 +49,7 @@ _COLUMNS = ("kind", "state", "name", "category", "error", "records", "future", "
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many jobs of a queue are in a state. `future` of them aren't due yet: retrying, waiting or scheduled.
+    """How many jobs of a queue are in a state. A pending job is due, retrying, waiting or scheduled.
 
     More than 10,000 succeeded or cancelled jobs are `estimated`, to within a few percent. Counting the succeeded
     jobs also gives the state "retried", for the earlier tries of Celery's tasks.
@@ -58,7 +58,8 @@ class Count:
     queue: str
     state: State | Ending
     count: int
-    future: int
+    scheduled: int
+    """The number of pending jobs whose first attempt isn't due yet."""
     estimated: bool = False
     oldest: datetime | None = None
     """The earliest `run_at` of the due pending jobs."""
@@ -68,14 +69,9 @@ class Count:
     """The number of pending jobs that sleep in a step, or wait for a signal or their children."""
 
     @property
-    def scheduled(self) -> int:
-        """The number of pending jobs whose first attempt isn't due yet."""
-        return self.future - self.retrying - self.waiting
-
-    @property
     def due(self) -> int:
         """The number of pending jobs that are due."""
-        return self.count - self.future if self.state is State.PENDING else 0
+        return self.count - self.retrying - self.waiting - self.scheduled if self.state is State.PENDING else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +80,8 @@ class FailureGroup:
 
     job: str
     state: State
-    category: str | None
-    error: str | None
+    error_category: str | None
+    error_class: str | None
     count: int
     first: datetime | None
     last: datetime | None
@@ -133,7 +129,7 @@ def survey(
         if kind == "count":
             oldest = row.first if jobs > row.future else None
             in_steps = waiting.get(name, 0) + int(row.id) if row.future else 0
-            waits = int(row.future), False, oldest, int(row.retrying), in_steps
+            waits = int(row.future - row.retrying) - in_steps, False, oldest, int(row.retrying), in_steps
             found.counts.append(Count(name, _state(row.state), jobs, *waits))
         elif kind == "failure":
             cause, times = (as_str(row.category), as_str(row.error)), (row.first, row.last)

@@ -22,8 +22,8 @@ class FailureSummary:
     job: str
     state: State
     """Dead, blocked, or pending for retrying jobs."""
-    category: str | None
-    error: str | None
+    error_category: str | None
+    error_class: str | None
     """The exception's class, or None if there was no exception."""
     count: int
     first: datetime | None
@@ -42,7 +42,9 @@ def failures(
     found = survey(conn, db, failed=FAILURE_STATES if retrying else (State.DEAD, State.BLOCKED), keep=keep).failures
     records = {record.id: record for record in listed(conn, db, [each.latest_id for each in found])}
     groups = [
-        FailureSummary(it.job, it.state, it.category, it.error, it.count, it.first, it.last, latest, it.compensated)
+        FailureSummary(
+            it.job, it.state, it.error_category, it.error_class, it.count, it.first, it.last, latest, it.compensated
+        )
         for it in found
         if (latest := records.get(it.latest_id))
     ]

@@ -145,7 +145,7 @@ def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
 def of_call(databases: Mapping[str, Database], call: Call) -> Database:
     """Return the database and schema that a call goes to. Raises WrongDatabase for a schema that isn't listed."""
     name, batch = call.job.database, call._request.batch
-    if (schema := call._options.get("schema")) is not None:
+    if (schema := call._call_options.get("schema")) is not None:
         return _in_schema(databases, name, schema)
     if batch is not None and (db := databases.get(batch.database)) is not None and db.declared_name == name:
         return db

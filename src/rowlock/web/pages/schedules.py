@@ -10,6 +10,7 @@ from starlette.responses import Response
 from rowlock.errors import NotFound
 from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import declared_schedules
+from rowlock.features.schedules.resolver import ADVICE
 from rowlock.features.schedules.sql import ACTIVE
 from rowlock.model.validation import shown
 from rowlock.store.admin.records import JobRecord
@@ -28,6 +29,7 @@ def schedules(page: PageContext) -> Response:
         "schedules.html",
         schedules=found[:PAGE_SIZE],
         search=search,
+        advice=ADVICE,
         next=found[PAGE_SIZE - 1].name if len(found) > PAGE_SIZE else None,
         problems=[] if search or after else page.db.run(inspection.problems, page.views.app),
     )

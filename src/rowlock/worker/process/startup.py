@@ -53,8 +53,8 @@ async def prepare(
     `dead` workers are expired immediately. An `idle` worker won't be started, so it needs neither the lifespan nor the
     queue tables. Raises `StartRefused`, `NotMigrated`, `TablesTooNew`, and whatever the lifespan raises.
     """
-    if app.settings._file is not None:
-        log.info("read the settings from %s", app.settings._file)
+    if app.settings._source_file is not None:
+        log.info("read the settings from %s", app.settings._source_file)
     databases = [db for db in app.databases.values() if db.tenant is None]
     installations: dict[str, str] = {}
     for db in databases:
@@ -236,7 +236,7 @@ def mode_of(app: AppView, mode: str | None) -> str:
     jobs = has_work(app)
     http = app.settings.http.app is not None
     services = any(feature.has_work(app) for feature in features_of(app))
-    if jobs and mode is None and of_file is None and app.settings._file is not None:
+    if jobs and mode is None and of_file is None and app.settings._source_file is not None:
         raise StartRefused(
             f"{origin}: runtime.mode is missing. Set it to what this deployment runs: api, worker or all."
         )

@@ -32,8 +32,8 @@ def insertion(
     row: dict[Column[Any], Any] = {}
     if (attempt := table._roles.get("attempt")) is not None:
         row[attempt] = table.attempt_from
-    if table._status is not None:
-        row[table._roles["status"]] = table._status.waiting
+    if table._status_values is not None:
+        row[table._roles["status"]] = table._status_values.waiting
     if group is not None:
         row[table._roles["group"]] = group
     if encode is not None:

@@ -77,7 +77,7 @@ def check_dead_letter_options(
     max_attempts: int | None, dead: DeadLetter | None, table: QueueTable, *, where: str
 ) -> None:
     """Require `max_attempts` and `dead_letter` together. With a status column, `dead_letter` is optional."""
-    if max_attempts is not None and dead is None and table._status is None:
+    if max_attempts is not None and dead is None and table._status_values is None:
         raise DeclarationError(
             f"{where}: max_attempts={max_attempts} needs a place for rows that have no attempts left. Set "
             "dead_letter=…, add a status column, or remove max_attempts."

@@ -108,7 +108,7 @@ class QueueTable:
         check_lease_columns(self.claim, roles, what=what)
         self._roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
         """The columns by role. Unused roles are absent."""
-        self._status: StatusValues | None = read_status(status_words, roles.get("status"), self.claim, what=what)
+        self._status_values: StatusValues | None = read_status(status_words, roles.get("status"), self.claim, what=what)
         """The values of the `status` column, or None without one."""
         fields = self.claim._fields if isinstance(self.claim, AdvisoryLock) else ()
         self._key_columns: tuple[Column[Any], ...] = tuple(
@@ -121,20 +121,20 @@ class QueueTable:
         found: list[ColumnElement[bool]] = []
         if (processed := self._roles.get("processed_at")) is not None:
             found.append(rows.c[processed.key].is_(None))
-        if self._status is not None:
+        if self._status_values is not None:
             column = rows.c[self._roles["status"].key]
-            words = dict.fromkeys((self._status.waiting, self._status.running))
+            words = dict.fromkeys((self._status_values.waiting, self._status_values.running))
             found.append(sa.or_(*(column == word for word in words)))
         return found
 
     @property
-    def _done(self) -> ColumnElement[bool] | None:
+    def _done_condition(self) -> ColumnElement[bool] | None:
         """The condition for finished rows, not bound to a `Table` object. None if Rowlock deletes them."""
-        column = self._roles.get("processed_at") if self._status is None else self._roles["status"]
+        column = self._roles.get("processed_at") if self._status_values is None else self._roles["status"]
         if column is None:
             return None
         named: ColumnElement[Any] = sa.column(column.name, column.type)
-        return named.is_not(None) if self._status is None else named == self._status.done
+        return named.is_not(None) if self._status_values is None else named == self._status_values.done
 
     def __repr__(self) -> str:
         return f"<QueueTable {self.name!r} ({PurePath(self._site.file).name}:{self._site.line})>"

@@ -101,7 +101,7 @@ class Subscription(Generic[H]):
     @property
     def _gives_up(self) -> bool:
         """Whether a row can be given up: moved to the dead letter, or marked as dead."""
-        return self.dead_letter is not None or self.table._status is not None
+        return self.dead_letter is not None or self.table._status_values is not None
 
     def _startup_warnings(self) -> Iterator[str]:
         """Yield startup warnings if missing columns let rows be retried forever."""
@@ -118,7 +118,7 @@ class Subscription(Generic[H]):
                 "retried forever, and a restart skips its back-off. Set attempt= and run_at= in the QueueTable."
             )
 
-    def _read(self, raw: object) -> Any:
+    def _read_payload(self, raw: object) -> Any:
         """Return one row's input, from the stored payload or from the row as a dict of its columns.
 
         Return None if the handler takes no input. Raises `CorruptPayload`, which the worker handles according to

@@ -198,7 +198,7 @@ class TableQueue:
     def due_index(self) -> DueIndex:
         """The `DueIndex` that finds this table's due rows. In a FIFO, `run_at` doesn't affect the order."""
         equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
-        if (words := self.description._status) is not None and words.waiting == words.running:
+        if (words := self.description._status_values) is not None and words.waiting == words.running:
             equal.append(self.column("status"))
         return DueIndex(
             self.id,
