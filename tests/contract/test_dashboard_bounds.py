@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -11,12 +11,18 @@ import sqlalchemy as sa
 from sqlalchemy.engine.cursor import CursorFetchStrategy
 
 from rowlock import App, JobGroup
+from rowlock.admin.diagnosis import MAX_PROBED
 from rowlock.model.problems import ProblemKind
 from rowlock.store import history, schema
 from rowlock.store.admin.counts import MAX_ROWS
+from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.types import JobVersion
 from rowlock.store.workers import write_alive
+from rowlock.testing import TestApp
+from rowlock.web import status_cache
 from rowlock.worker.process.endpoint.backlog import Backlog
-from support.jobtable import JobTable
+from support.jobtable import JobTable, with_end
+from support.tenants import Shop
 from support.visitor import Visitor, by_name
 
 LISTS = ("jobs", "failures", "workflows", "charts", "batches", "queues", "schedules", "limits", "workers", "audit")
@@ -28,7 +34,7 @@ EACH = 220
 def grow(table: JobTable, engine: sa.Engine, shared: int, start: int) -> None:
     """Add jobs with names and errors of their own, and give the job `shared` more of everything."""
     at, numbers = table.now() - timedelta(hours=1), range(start, start + EACH)
-    step = {"number": 0, "value": "null", "started_at": at, "saved_at": at, "batch": None, "status": "done"}
+    step = {"number": 0, "value": "null", "started_at": at, "saved_at": at, "batch_id": None, "status": "done"}
     wait_list = {"queue": "default", "job": "a", "fingerprint": "f", "opens_at": at}
     parents = table.add(EACH, claimed_at=at, hold="children", wait_key="held", run_at=None)
     locked, limited, dead = table.add(EACH, run_at=at), table.add(EACH, run_at=at), table.dead(EACH)
@@ -37,13 +43,13 @@ def grow(table: JobTable, engine: sa.Engine, shared: int, start: int) -> None:
         for each, row in [
             (
                 schema.step,
-                step | {"job_id": parent, "name": f"{n}", "kind": "children", "status": "waiting", "batch": n},
+                step | {"job_id": parent, "name": f"{n}", "kind": "children", "status": "waiting", "batch_id": n},
             ),
             (schema.step, step | {"job_id": shared, "name": f"{n}", "kind": "step"}),
             (schema.step, step | {"job_id": shared, "name": f"{n}", "kind": "published"}),
-            (schema.batch, {"id": n, "job": "", "request": "", "created_at": at, "parent": parent}),
+            (schema.batch, {"id": n, "job": "", "request": "", "created_at": at, "parent_id": parent}),
             (schema.attempt, {"job_id": shared, "attempt": 1, "ended_at": at, "outcome": "failed"}),
-            (schema.batch_job, {"batch": n, "job_id": shared}),
+            (schema.batch_job, {"batch_id": n, "job_id": shared}),
             (schema.signal, {"job_id": shared, "name": f"{n}", "status": "new", "value": "1", "sent_at": at}),
             (schema.wait_list, wait_list | {"wait_key": f"{parked[0]}", "lock_name": f"{n}", "limit_name": None}),
             (schema.wait_list, wait_list | {"wait_key": f"{parked[1]}", "lock_name": None, "limit_name": f"api:{n}"}),
@@ -55,7 +61,7 @@ def grow(table: JobTable, engine: sa.Engine, shared: int, start: int) -> None:
             conn.execute(each.insert(), values)
         conn.execute(schema.job.update().where(job.id.in_(locked + limited)).values(wait_key=own))
         conn.execute(schema.job.update().where(job.id.in_(dead)).values(error_summary=own))
-        conn.execute(schema.batch_job.insert(), [{"batch": 1, "job_id": id} for id in dead])
+        conn.execute(schema.batch_job.insert(), [{"batch_id": 1, "job_id": id} for id in dead])
 
 
 @pytest.fixture
@@ -190,3 +196,56 @@ def test_declarations_and_workers_dont_make_a_page_longer(  # contract: D8
     for path in ("/queues", "/limits", "/workers"):
         page = ada.text(path)
         assert (names[-1] in page, names[MAX_ROWS] in page, "Only " in page) == (True, False, True), path
+
+
+def fill(t: TestApp, database: str, served: Sequence[str], queues: Sequence[str], **columns: Any) -> None:
+    """Add a live worker for the `served` queues, and a job to each of the `queues`."""
+    at, db = t.now - timedelta(minutes=2), t._test_databases[database]
+    job = {"job": "shop.charge", "fingerprint": "f", "payload": "{}", "max_attempts": 1, "timeout_ms": 1_000}
+    rows = [with_end(job | {"queue": name, "created_at": at, "run_at": at} | columns, at) for name in queues]
+    db.run(write_alive, "worker", "1", dict.fromkeys(served, 1))
+    db.run(announce, {JobVersion("shop.charge", "f")})
+    with t.engine(database).begin() as conn:
+        conn.execute(schema.job.insert(), rows)
+
+
+@pytest.mark.rest
+def test_lists_that_each_schema_cuts_differently_have_the_right_totals() -> None:  # contract: D8
+    app, names = Shop(["acme", "globex"]).app, [f"q-{n:03}" for n in range(EACH + 30)]
+    with TestApp(app) as t:
+        for database, own in (("default", names[-1:]), ("default.acme", names[:EACH]), ("default.globex", names[30:])):
+            fill(t, database, names, own)
+            fill(t, database, names, own, run_at=t.now + timedelta(hours=1))
+            fill(t, database, names, own, state="dead", error_category="failed")
+            with t.engine(database).begin() as conn:
+                conn.execute(schema.job.update().where(schema.job.c.state == "dead").values(job=schema.job.c.queue))
+        ada, total = Visitor(app.dashboard(authorize=by_name)), 2 * EACH + 1
+        overview = ada.text("/")
+        assert all(each in overview for each in (f"Due {total} ", f"{total} scheduled", f"Dead or blocked {total} "))
+        assert f"Due {total} " in ada.text("/jobs")
+        assert f"of {total} jobs" in ada.text("/failures")
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(
+    ("busy", "path", "is_well"),
+    [
+        (MAX_PROBED, "/", True),
+        (MAX_PROBED + 1, "/", False),
+        (MAX_ROWS, "/", False),
+        (MAX_ROWS, "/in/default.acme/", False),
+    ],
+)
+def test_all_is_well_only_if_each_queue_was_checked(  # contract: D8
+    monkeypatch: pytest.MonkeyPatch, busy: int, path: str, is_well: bool
+) -> None:
+    monkeypatch.setattr(status_cache, "WAIT_S", 600)
+    app, served = Shop(["acme"]).app, [f"q-{n:03}" for n in range(busy)]
+    with TestApp(app) as t:
+        fill(t, "default", served, served[:1], run_at=t.now)
+        fill(t, "default.acme", served, served, run_at=t.now - timedelta(seconds=2))
+        if busy == MAX_ROWS:
+            fill(t, "default.acme", served, ["unserved"], run_at=t.now - timedelta(seconds=1))
+            assert [each.queue for each in app.status().problems if each.needs_attention] == ["unserved"]
+        page = Visitor(app.dashboard(authorize=by_name)).text(path)
+    assert ("All is well" in page, "status checks all" in page) == (is_well, not is_well)

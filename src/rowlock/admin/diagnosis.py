@@ -136,8 +136,7 @@ class Diagnosis:
                 )
 
     def _held_by_sessions(self) -> Iterator[Problem]:
-        served = [each for each in self.queues if each.name in self._served and not (each.table or each.paused_at)]
-        busy = [each for each in served if each.pending.due or each.running]
+        busy = _busy(self.queues, self._served)
         for queue in sorted(busy, key=lambda each: each.pending.oldest or self._now)[: self._keep and MAX_PROBED]:
             before = self._now - min(GRACE, self._max_wait)
             for id_, is_limited in first_overdue(self._conn, self._db, queue.name, before).items():
@@ -309,6 +308,17 @@ class Diagnosis:
         if queue.dead:
             summary = f"{rows(queue.dead)} dead in queue table {queue.name!r}"
             yield Problem(ProblemKind.DEAD, summary, f"{logs}, then reset or delete the rows.", count=queue.dead)
+
+
+def is_partial(queues: Sequence[QueueInfo], served: Collection[str]) -> bool:
+    """Return whether a cut diagnosis with these queues has skipped a check for any of them."""
+    return any(each.name == REST for each in queues) or len(_busy(queues, served)) > MAX_PROBED
+
+
+def _busy(queues: Sequence[QueueInfo], served: Collection[str]) -> list[QueueInfo]:
+    """Return the queues in which a locked row could hold up a worker."""
+    open_ = (each for each in queues if each.name in served and not (each.table or each.paused_at))
+    return [each for each in open_ if each.pending.due or each.running]
 
 
 def dead_letters(groups: Sequence[FailureSummary]) -> Iterator[Problem]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from time import monotonic
 from typing import Any
 
 from starlette.responses import Response
 
+from rowlock.admin.diagnosis import is_partial
 from rowlock.admin.schemas.problems import dead_letters_in, merge_problems
 from rowlock.admin.schemas.sums import sum_failures, sum_queues
 from rowlock.admin.schemas.survey import Sums, survey_all
@@ -42,6 +43,7 @@ def overview(page: PageContext) -> Response:
         found.problems,
         elsewhere=status
         and [each for each in _by_database(status) if each.needs_attention and each.database in others],
+        is_partly_checked=is_partial(found.queues, found.slots) or _has_partial(status, others),
         chart=throughput(page.db.run(history, QUARTERS)),
         workers=found.workers,
         slots=found.slots,
@@ -63,10 +65,15 @@ def _of_all_schemas(page: PageContext) -> Response:
         sums,
         by_urgency([*merge_problems(problems, sums.failures), *dead_letters_in(sums.failures)]),
         elsewhere=status and [each for each in cached if each.needs_attention and each.database in others],
+        is_partly_checked=_has_partial(status, page.visible),
         chart=None,
         workers=len(workers),
         slots=live_slots(workers),
     )
+
+
+def _has_partial(status: Status | None, names: Collection[str]) -> bool:
+    return status is not None and any(is_partial(it.queues, it.slots) for it in status.databases if it.name in names)
 
 
 def _by_database(status: Status) -> Iterator[Problem]:
@@ -86,7 +93,6 @@ def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values
         has_more_failures=any(each.job == REST for each in groups),
         queues=shown,
         is_cut=len(shown) < len(queues),
-        is_partly_checked=any(each.name == REST for each, _ in queues),
         pending={phase: sum(getattr(each, phase) for each in pending) for phase in Phase},
         running=sum(each.running for each, _ in queues),
         oldest=min((each.oldest for each in pending if each.oldest), default=None),
