@@ -18,7 +18,7 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.suspects import Suspicion
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.blockers import blocker_of
-from rowlock.store.admin.pause import paused
+from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
 from rowlock.store.admin.runnable import KnownVersions, own_jobs, why_not
 from rowlock.store.connections.database import Database
@@ -175,7 +175,7 @@ def _pending(
     unknown = [] if here or record.is_compensating else _unknown(record, versions, unseen_for, unknown_ms)
     if record.run_at is None or record.run_at > now:
         return _not_due(conn, db, record, now, unknown)
-    since = paused(conn, db).get(record.queue)
+    since = paused_since(conn, record.queue)
     if since is not None:
         summary = f"it is due, and its queue {record.queue!r} has been paused since {in_utc(since)}"
         facts: dict[str, object] = {"due_since": record.run_at, "queue": record.queue, "paused_at": since}

@@ -12,7 +12,6 @@ from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation, atomically
-from rowlock.store.sql_context import SqlContext
 
 
 def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
@@ -41,6 +40,12 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
     return (yield from atomically(db, write))
 
 
-def paused(conn: Connection, _db: SqlContext) -> dict[str, datetime]:
+def paused(conn: Connection, _db: Database) -> dict[str, datetime]:
     """Return the paused queues, each with the time of its pause."""
     return {row.queue: row.paused_at for row in conn.execute(select(schema.pause))}
+
+
+def paused_since(conn: Connection, queue: str) -> datetime | None:
+    """Return the time of this queue's pause, or None if it isn't paused."""
+    c = schema.pause.c
+    return conn.execute(select(c.paused_at).where(c.queue == queue)).scalar_one_or_none()
