@@ -117,6 +117,60 @@ async def test_a_start_leaves_a_newer_versions_indexes_alone(app: App, dialect: 
     assert "rowlock_audit_at" in db.run(migrations._missing)
 
 
+async def test_sequences_are_repaired_after_a_roll_back(app: App, ping: Any) -> None:
+    # contract: S1
+    upgrade(db := app.databases["default"], breaking=False)
+    result = schema.result.insert().values(job_id=500, value="1", expires_at=db.clock.host_now())
+    db.run(lambda conn, _: conn.execute(result).close())
+    assert db.run(migrations.check)
+    await start(app)
+    assert db.run(migrations.check) == []
+    assert ping.enqueue().id > 500
+
+
+async def test_a_start_creates_tables_but_applies_no_breaking_migration(
+    app_factory: AppFactory, jobs: JobGroup, ping: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1
+    def release(name: str, *, breaking: bool) -> Migration:
+        monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, Migration(name, (), breaking=breaking)))
+        return migrations.MIGRATIONS[-1]
+
+    db = (app := app_factory(jobs, migrate=False)).databases["default"]
+    release("before the installation", breaking=True)
+    await start(app)
+    release("compatible", breaking=False)
+    await start(app)
+    older, last = migrations.MIGRATIONS, release("last", breaking=True)
+    with pytest.raises(NotMigrated, match="'last'"):
+        await start(app)
+    assert last.key not in db.run(meta.read)
+
+    db.run(meta.write, last.key, "0 0")  # an interrupted `migrate`
+    with pytest.raises(NotMigrated, match="rowlock migrate"):
+        await start(app)
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "MIGRATIONS", older)
+        with pytest.raises(TablesTooNew, match="rowlock migrate"):
+            await start(app)
+    app.migrate()
+    await start(app)
+
+
+@POSTGRESQL
+async def test_a_start_creates_a_tenant_schema_but_applies_no_breaking_migration_to_one(
+    app_factory: AppFactory, jobs: JobGroup, ping: Any, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1 V4
+    app_factory(jobs, settings=settings(database, schemas=["old"]))
+    last = Migration("last", (), breaking=True)
+    monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, last))
+    app = app_factory(jobs, settings=settings(database, schemas=["old", "new"]), migrate=False)
+    app.databases["default"].run(migrations.migrate)
+    await start(app)
+    assert [last.key in app.databases[f"default.{name}"].run(meta.read) for name in ("old", "new")] == [False, True]
+
+
 # --- a running worker ---
 
 
@@ -293,3 +347,21 @@ def test_a_user_who_cannot_read_the_version_still_enqueues(enqueuers_url: str) -
         shop = Shop(app)
         assert shop.note.enqueue().created
         assert app.databases["default"].has_checked_version
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no users")
+async def test_a_user_without_rights_is_told_how_to_migrate(enqueuers_url: str, engine: sa.Engine) -> None:
+    # contract: S1
+    with engine.begin() as conn:
+        user = sa.make_url(enqueuers_url).username
+        conn.exec_driver_sql(
+            f"GRANT SELECT ON rowlock_meta TO {user}{'' if engine.name == 'postgresql' else '@localhost'}"
+        )
+    with closing(Shop(App(enqueuers_url)).app) as app:
+        with pytest.raises(NotMigrated, match="migrate --sql"):
+            await start(app)
+        with pytest.raises(NotMigrated, match="migrate --sql"):
+            app.migrate()
+        if engine.name == "postgresql":  # MySQL hides the other tables, so they are reported as missing
+            with pytest.raises(NotMigrated, match="migrate --sql"):
+                app.databases["default"].run(migrations.check)

@@ -188,10 +188,10 @@ async def test_a_migration_may_outlast_the_time_limit_of_a_start(
     app_factory: Callable[..., App], jobs: Any, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: S1
-    def slowly(conn: sa.Connection, db: Store) -> list[str]:
+    def slowly(conn: sa.Connection, db: Store, **options: bool) -> list[str]:
         sleep = "pg_sleep" if engine.name == "postgresql" else "SLEEP"
         conn.exec_driver_sql(f"SELECT {sleep}({startup.FAIL_FAST_S})")
-        return migrations.migrate(conn, db)
+        return migrations.migrate(conn, db, **options)
 
     monkeypatch.setattr(startup, "migrate", slowly)
     app = app_factory(jobs, migrate=False)

@@ -123,11 +123,11 @@ def test_a_drain_serves_a_table_that_the_lifespan_creates() -> None:
 async def test_a_busy_process_does_not_blame_the_database(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: M5
     def slowly(step: Callable[..., Any]) -> Callable[..., Any]:
-        def run(*arguments: Any) -> Any:
+        def run(*arguments: Any, **options: Any) -> Any:
             end = time.monotonic() + 1.1
             while time.monotonic() < end:  # holds the event loop, like a process that gets no CPU
                 pass
-            return step(*arguments)
+            return step(*arguments, **options)
 
         return run
 
