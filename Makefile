@@ -98,7 +98,7 @@ suite-%:
 suite-main suite-rest suite-kill suite-slow suite-repeats: suite-%: $(STAMP)
 	$(PYTEST) --suite=$* $(ARGS)
 
-suite-rest suite-slow suite-repeats: WORKERS = 4
+suite-rest suite-kill suite-slow suite-repeats: WORKERS = 4
 # Some of their files take half an hour, so the processes share them by case.
 suite-slow suite-repeats suite-all: DIST = loadgroup
 
