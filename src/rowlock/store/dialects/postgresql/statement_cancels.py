@@ -13,14 +13,15 @@ from typing import Any
 
 
 def allow(connection: Any, *, allowed: bool) -> None:
-    """Turn the cancel requests of a DBAPI connection off, or on again."""
+    """Turn the cancel requests of a DBAPI connection off, or on again. A repeated call changes nothing."""
     raw: Any = getattr(connection, "driver_connection", connection)
     if hasattr(raw, "_cancel_current_command"):  # asyncpg's connections have slots, so only a class can replace it
-        raw.__class__ = raw.__class__.__base__ if allowed else _terminating(raw.__class__)
-    elif hasattr(raw, "_try_cancel") and allowed:
-        del raw._try_cancel  # noqa: SLF001
+        original = getattr(raw, "original_class", raw.__class__)
+        raw.__class__ = original if allowed else _terminating(original)
     elif hasattr(raw, "_try_cancel"):
-        raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
+        vars(raw).pop("_try_cancel", None)
+        if not allowed:
+            raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
 
 
 def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
@@ -38,4 +39,4 @@ def _terminating(base: type) -> type:
         else:
             raw.terminate()
 
-    return type(base.__name__, (base,), {"__slots__": (), "_cancel_current_command": terminate})
+    return type(base.__name__, (base,), {"__slots__": (), "original_class": base, "_cancel_current_command": terminate})
