@@ -97,6 +97,13 @@ class Survey(NamedTuple):
     failures: list[FailureGroup]
 
 
+# This names the union's columns, because Citus fails on a list of them after WITH.
+_PAUSES = (
+    "SELECT 'pause' AS kind, NULL AS state, queue AS name, NULL AS category, NULL AS error, 0 AS records, 0 AS future,"
+    " 0 AS retrying, paused_at AS first_at, paused_at AS last_at, 0 AS id FROM rowlock_pause"
+)
+
+
 def survey(
     conn: Connection,
     db: SqlContext,
@@ -113,7 +120,7 @@ def survey(
     many = [state for state in counted if not _is_exact(conn, db, state)]
     found = Survey([each for state in many for each in _estimated(conn, db, state)], {}, [])
     # The pauses come first, because PostgreSQL can't infer a column's type if two parts in a row have NULL there.
-    parts = ["SELECT 'pause', NULL, queue, NULL, NULL, 0, 0, 0, paused_at, paused_at, 0 FROM rowlock_pause"]
+    parts = [_PAUSES]
     parts += [_count_sql(db, state) for state in counted if state not in many]
     parts += [_failures_sql(db, state) for state in failed]
     parts += [_waiting_sql(db)] if State.PENDING in counted else []
@@ -152,7 +159,7 @@ def _cut(groups: str, keep: int | str) -> str:
         for order in (by_time, f"paused DESC, size DESC, {by_time}")
     )
     return f"""
-WITH g (kind, state, name, category, error, records, future, retrying, first_at, last_at, id) AS ({groups}),
+WITH g AS ({groups}),
 items AS (
   SELECT g.*, CASE WHEN kind = 'failure' THEN state END AS part, CASE WHEN kind = 'failure' THEN id END AS item,
          CASE WHEN kind = 'failure' THEN last_at END AS latest FROM g),
