@@ -19,7 +19,7 @@ def allow(connection: Any, *, allowed: bool) -> None:
         original = getattr(raw, "original_class", raw.__class__)
         raw.__class__ = original if allowed else _terminating(original)
     elif hasattr(raw, "_try_cancel"):
-        vars(raw).pop("_try_cancel", None)
+        raw.__dict__.pop("_try_cancel", None)
         if not allowed:
             raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
 
