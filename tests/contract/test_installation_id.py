@@ -146,7 +146,7 @@ def test_a_session_switched_to_other_tables_is_refused(
 ) -> None:
     # contract: E3
     here, there = {
-        "postgresql": ("SET search_path TO public", "SET search_path TO tenant"),
+        "postgresql": ("RESET search_path", "SET search_path TO tenant"),
         "mariadb": (f"USE {database.parsed.database}", f"USE {elsewhere.parsed.database}"),
         "mysql": (f"USE {database.parsed.database}", f"USE {elsewhere.parsed.database}"),
     }[database.dialect]
@@ -154,11 +154,10 @@ def test_a_session_switched_to_other_tables_is_refused(
         ping.using(conn).enqueue()
         if database.dialect == "postgresql":
             conn.exec_driver_sql("CREATE SCHEMA tenant")
-            conn.exec_driver_sql("CREATE TABLE tenant.rowlock_meta AS SELECT name, 'x' AS value FROM rowlock_meta")
-            conn.exec_driver_sql(
-                "UPDATE tenant.rowlock_meta SET value = m.value FROM public.rowlock_meta m"
-                " WHERE m.name = tenant.rowlock_meta.name AND m.name <> 'installation'"
-            )
+            conn.exec_driver_sql("CREATE TABLE tenant.rowlock_meta (name text, value text)")
+            meta = dict(conn.exec_driver_sql("SELECT name, value FROM rowlock_meta").all()) | {"installation": "x"}
+            rows = [{"name": name, "value": value} for name, value in meta.items()]
+            conn.execute(sa.text("INSERT INTO tenant.rowlock_meta VALUES (:name, :value)"), rows)
         conn.commit()
         conn.exec_driver_sql(there)
         conn.commit()
