@@ -12,7 +12,7 @@ from celery.exceptions import Ignore, SoftTimeLimitExceeded
 
 from parity import kit
 from parity.kit import note, noted, notes, outcome, scenario, until
-from parity.program import DATABASE_URL, celery
+from parity.program import DATABASE_URL, IS_ROWLOCK, celery
 from support.urls import sync_url
 
 decimal.getcontext().rounding = decimal.ROUND_HALF_UP
@@ -168,11 +168,13 @@ def a_sender_goes_on_after_a_lost_connection():
 
 @celery.task
 def newsletter():
+    # This is the signal of a soft limit. Celery's own timer starts earlier, so it could fire before the `try`.
+    limit = threading.Timer(1, os.kill, [os.getpid(), signal.SIGUSR1])
+    sent = []  # Python drops an exception that a signal raises in the finalizer of a result
     try:
-        # This is the signal of a soft limit. Celery's own timer starts earlier, so it could fire before this block.
-        threading.Timer(1, os.kill, [os.getpid(), signal.SIGUSR1]).start()
-        for _ in range(100):  # only Redis is fast enough to get through
-            price.apply_async(countdown=3600, queue="unserved", ignore_result=True)
+        limit.start()
+        while IS_ROWLOCK:  # on Redis, a task sometimes never ends if the signal meets a send
+            sent.append(price.apply_async(countdown=3600, queue="unserved", ignore_result=True))
         time.sleep(100)
     except SoftTimeLimitExceeded:
         price.apply_async(countdown=3600, queue="unserved", ignore_result=True)
