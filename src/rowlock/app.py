@@ -682,12 +682,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Raises:
             DatabaseError: A database is unreachable or unsupported, or its tables are too new.
+            NotMigrated: The upgrade is a breaking one, which only the command `rowlock migrate` applies.
         """
         made: dict[str, list[str]] = {}
         with SchemaFailures() as failures:
             for name, db in self.databases.items():
                 with failures.of(db):
-                    made[name] = db.run(migrations.migrate)
+                    made[name] = db.run(migrations.migrate, breaking=False)
         return made
 
     async def amigrate(self) -> dict[str, list[str]]:
@@ -696,7 +697,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         with SchemaFailures() as failures:
             for name, db in self.databases.items():
                 with failures.of(db):
-                    made[name] = await db.arun(migrations.migrate)
+                    made[name] = await db.arun(migrations.migrate, breaking=False)
         return made
 
     def close(self) -> None:

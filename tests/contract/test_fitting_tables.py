@@ -144,6 +144,10 @@ async def test_a_start_creates_tables_but_applies_no_breaking_migration(
     older, last = migrations.MIGRATIONS, release("last", breaking=True)
     with pytest.raises(NotMigrated, match="'last'"):
         await start(app)
+    with pytest.raises(NotMigrated, match="'last'"):  # many programs call it when they start
+        app.migrate()
+    with pytest.raises(NotMigrated, match="'last'"):
+        await app.amigrate()
     assert last.key not in db.run(meta.read)
 
     db.run(meta.write, last.key, "0 0")  # an interrupted `migrate`
@@ -153,8 +157,9 @@ async def test_a_start_creates_tables_but_applies_no_breaking_migration(
         patch.setattr(migrations, "MIGRATIONS", older)
         with pytest.raises(TablesTooNew, match="rowlock migrate"):
             await start(app)
-    app.migrate()
+    db.run(migrations.migrate)
     await start(app)
+    assert app.migrate() == {"default": []}
 
 
 @POSTGRESQL

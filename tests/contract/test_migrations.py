@@ -176,7 +176,7 @@ async def test_an_older_version_continues_unless_a_migration_breaks_it(
     db.run(migrations.verify)
     assert db.run(migrations.migrate) == []
     release(Migration("cleanup", STEPS[3:], breaking=True))
-    app.migrate()
+    db.run(migrations.migrate)
     monkeypatch.setattr(migrations, "MIGRATIONS", older)
     for function in (migrations.verify, migrations.migrate):
         with pytest.raises(TablesTooNew, match=r"'cleanup'.*Upgrade the rowlock package"):

@@ -41,7 +41,7 @@ class SqlContext:
 
     # How hints name commands and options. A framework's database overrides these.
     program = "rowlock"
-    migrate_advice = "run `rowlock migrate` or call app.migrate()"
+    migrate_advice = "run `rowlock migrate`"
     full_errors_option = 'App(errors="full")'
 
     def __init__(
