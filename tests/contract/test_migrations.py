@@ -294,7 +294,7 @@ def test_a_printed_upgrade_leaves_the_tables_as_migrate_does(
 
     install_old_tables()
     ping.enqueue()
-    app.migrate()
+    app.databases["default"].run(migrations.migrate)
     migrated = contents()
 
     install_old_tables()
