@@ -63,10 +63,10 @@ class DatabaseBusy(RowlockError):
 
 
 class TransactionConflict(RowlockError):
-    """The caller's transaction met a deadlock or a serialization failure, or tried to replace a running job.
+    """The caller's transaction met a deadlock, a serialization failure or its own lock timeout on a server.
 
-    It is also raised for a change of a job that the transaction's snapshot hides. Roll back, and run the whole
-    transaction again.
+    It is also raised for an attempt to replace a running job, and for a change of a job that the transaction's
+    snapshot hides. Roll back, and run the whole transaction again.
     """
 
 

@@ -102,6 +102,28 @@ def test_async_operations_join_atomic(database: Database, tmp_path: Path) -> Non
     )
 
 
+@pytest.mark.databases("sqlite", reason="E4: on a server, the caller's own lock timeout ends its transaction")
+def test_atomic_stays_usable_after_database_busy(database: Database, tmp_path: Path) -> None:  # contract: E4, G2
+    Site(tmp_path, database.url, settings="DB['OPTIONS']['timeout'] = 0.1").run(
+        """
+        import contextlib, sqlite3
+        from rowlock.errors import DatabaseBusy
+
+        tasks.echo.enqueue()
+        other = sqlite3.connect(connection.settings_dict["NAME"])
+        other.execute("BEGIN IMMEDIATE")
+        with transaction.atomic():
+            with contextlib.suppress(DatabaseBusy):
+                tasks.echo.enqueue()
+                raise AssertionError
+            other.close()
+            tasks.echo.enqueue()
+        assert len(app.jobs.list().items) == 2
+        """,
+        migrate=True,
+    )
+
+
 @pytest.mark.databases("postgresql", reason="G1: only it has a search path")
 def test_own_schema_with_a_changing_search_path(database: Database, tmp_path: Path) -> None:  # contract: G1, G2
     schema = new_name()

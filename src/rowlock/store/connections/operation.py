@@ -209,6 +209,11 @@ def _explained(db: Database, what: str, *, joined: bool, failed_on: Callable[[],
         dialect = db.dialect
         if dialect.errors.is_lock_timeout(error):
             is_callers = joined and failed_on() is not On.OWN
+            if is_callers and dialect.has_server:  # the server may have aborted it, and COMMIT wouldn't say so
+                raise TransactionConflict(
+                    f"Another transaction in {where(db)} blocked {what} for longer than your connection allows. Roll "
+                    "back, and run the whole transaction again."
+                ) from error
             bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.lock_wait_ms)"
             raise DatabaseBusy(
                 f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written "

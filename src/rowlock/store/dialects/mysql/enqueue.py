@@ -42,8 +42,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     returning: ClassVar[str] = ""
     """The RETURNING clause for job inserts. Empty on MySQL, which doesn't support RETURNING."""
 
-    for_share: ClassVar[str] = "FOR SHARE NOWAIT"
-    """The clause that takes a shared lock without waiting."""
+    for_share: ClassVar[str] = "FOR SHARE"
+    """The clause that takes a shared lock."""
 
     def insert(
         self, conn: Connection, db: DialectContext, rows: Sequence[NewJob], database: object = None
@@ -134,17 +134,9 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         return list(conn.exec_driver_sql(statement, (low.encode().hex(), high.encode().hex())).scalars())
 
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
-        if conn.get_isolation_level() != "SERIALIZABLE":
-            return self.find_active(conn, jobs, keys)
-        # Under SERIALIZABLE every read takes locks, so use NOWAIT to avoid blocking the caller's session.
-        own: Found = []
-        for key in keys:
-            try:
-                own += self.find_active(conn, jobs, [key], self.for_share)
-            except DBAPIError as error:
-                if server.code(error) not in server.LOCK_TIMEOUTS:
-                    raise
-        return own
+        # Under SERIALIZABLE every read takes locks, so skip the rows that would block the caller's session.
+        is_locking = conn.get_isolation_level() == "SERIALIZABLE"
+        return self.find_active(conn, jobs, keys, f"{self.for_share} SKIP LOCKED" if is_locking else "")
 
     def find_recent(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
@@ -185,15 +177,24 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     def busy_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> set[str]:
         if self.find_active_nowait(conn, [job], keys) is not None:
             return set()
-        return {key for key in keys if self.find_active_nowait(conn, [job], [key]) is None}
+        busy = {key for key in keys if self.find_active_nowait(conn, [job], [key]) is None}
+        if db.in_transaction(conn) and self._was_rolled_back(conn):
+            raise DatabaseBusy(
+                f"Job {job!r} wasn't enqueued, because another transaction is enqueueing the same key. Try again, or "
+                "turn off innodb_rollback_on_timeout, so that debounced jobs don't have to wait."
+            )
+        return busy
+
+    def _was_rolled_back(self, conn: Connection) -> bool:
+        """Return whether a failed NOWAIT has ended the transaction."""
+        return False
 
     def _enqueued_elsewhere(self, conn: Connection, active: Sequence[bytes]) -> bool:
         marks = ",".join(["%s"] * len(active))
         try:
             # Select a column outside the index. The server may scan a covering index whole, despite the hint.
-            conn.exec_driver_sql(
-                f"SELECT state FROM rowlock_job {BY_KEY} WHERE active_key IN ({marks}) {self.for_share}", tuple(active)
-            )
+            rows = f"SELECT state FROM rowlock_job {BY_KEY} WHERE active_key IN ({marks})"
+            conn.exec_driver_sql(f"{rows} {self.for_share} NOWAIT", tuple(active))
         except DBAPIError as error:
             if server.code(error) in server.LOCK_TIMEOUTS:
                 return True

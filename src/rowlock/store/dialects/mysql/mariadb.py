@@ -27,8 +27,11 @@ AT_ONCE = "SET STATEMENT innodb_lock_wait_timeout = 0 FOR "
 class MariaDBEnqueue(MySQLEnqueue):
     """`dialect.enqueue` for MariaDB, which has RETURNING and the older syntax for shared locks."""
 
-    for_share: ClassVar[str] = "LOCK IN SHARE MODE NOWAIT"
+    for_share: ClassVar[str] = "LOCK IN SHARE MODE"
     returning: ClassVar[str] = " RETURNING nonce, id"
+
+    def _was_rolled_back(self, conn: Connection) -> bool:
+        return not conn.exec_driver_sql("SELECT @@in_transaction").scalar()
 
 
 class MariaDB(MySQL):
