@@ -248,6 +248,13 @@ async def test_an_aborted_transaction_is_reported(app: App, send: Any, engine: s
             await conn.exec_driver_sql("SELECT 1 / 0")
         with pytest.raises(TransactionConflict, match="had already failed"):
             await send.using(conn, key="k").aenqueue(Text())
+        await conn.rollback()
+        await send.using(conn).aenqueue(Text())
+        with pytest.raises(sa.exc.DBAPIError):
+            await conn.exec_driver_sql("SELECT 1 / 0")
+        with pytest.raises(TransactionConflict, match="had already failed"):
+            await send.using(conn).aenqueue(Text())
+        assert not conn.invalidated  # the session may hold locks, or have a savepoint to return to
     await app.aclose()
 
 

@@ -169,7 +169,8 @@ def _raise(conn: Connection, error: BaseException, sql: str, cursor: Any = None)
     try:
         conn._handle_dbapi_exception(error, sql if is_drivers else None, None, cursor, None)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     except (NotSupportedError, InternalError):
-        if conn.dialect.driver == "asyncpg":  # after a migration, its prepared statements can be invalid for good
+        # After a migration, asyncpg's prepared statements can be invalid for good.
+        if conn.dialect.driver == "asyncpg" and _is_own(conn):
             conn.invalidate()
         raise
 
