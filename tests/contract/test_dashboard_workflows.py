@@ -219,6 +219,19 @@ def test_a_dead_saga_counts_as_an_unfinished_child(app_factory: Callable[..., Ap
         assert "Run now" not in Visitor(app.dashboard(authorize=by_name)).text(f"/jobs/{id}")
 
 
+def test_a_dead_sagas_problem_links_to_its_job(app_factory: Callable[..., App], jobs: JobGroup, ping: Any) -> None:
+    # contract: U18
+    @jobs.job(name="order", max_attempts=1, timeout=30)
+    def order(ctx: Context) -> None:
+        ctx.add_compensation("undo", ping.prepare())
+        raise KeyError
+
+    with TestApp(app := app_factory(jobs), allow_failures=True) as t:
+        id = order.enqueue().id
+        t.drain()
+        assert f'<a class="why dead" href="/jobs/{id}">' in Visitor(app.dashboard(authorize=by_name)).get("/").text
+
+
 def test_parallel_steps_count_at_the_unfinished_one(app_factory: Callable[..., App], jobs: JobGroup) -> None:
     # contract: D7
     @jobs.job(name="order", max_attempts=1, timeout=30)

@@ -445,6 +445,12 @@ def test_settings_show_value_source_and_bounds(cli: Cli, folder: Path) -> None:
 # --- running -------------------------------------------------------------------------------------------------
 
 
+def test_run_says_that_an_application_has_no_jobs(tmp_path: Path) -> None:  # contract: M3
+    (tmp_path / "empty.py").write_text("from rowlock import App\napp = App('sqlite:///empty.db')\n")
+    done = run_python("-m", "rowlock", "run", "empty:app", folder=tmp_path)
+    assert (done.returncode, "has no job with a handler" in done.stderr) == (1, True), done.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

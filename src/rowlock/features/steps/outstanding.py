@@ -130,7 +130,7 @@ def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
         yield Problem(
             ProblemKind.OUTSTANDING_COMPENSATION,
             f"{counted(count, 'dead or blocked saga')} with work half done: job {oldest}",
-            "Fix the cause and replay them. `jobs explain` says whether a cancel would compensate a saga instead.",
+            "Fix the cause, then replay. Or inspect the job, to see whether a cancel would compensate it instead.",
             ("jobs", "explain", str(oldest), *db.database_option),
             count=count,
             job_id=oldest,

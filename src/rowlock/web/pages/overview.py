@@ -117,6 +117,7 @@ def _address(page: PageContext, problem: Problem) -> str:
             | ProblemKind.HELD_LOCK
             | ProblemKind.POSTPONED_JOB
             | ProblemKind.STUCK_WAIT
+            | ProblemKind.OUTSTANDING_COMPENSATION
             | ProblemKind.UNREAD_SIGNAL
             | ProblemKind.SKIPPING_SCHEDULE
         ):

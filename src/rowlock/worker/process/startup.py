@@ -240,7 +240,7 @@ def mode_of(app: AppView, mode: str | None) -> str:
         raise StartRefused(
             f"{origin}: runtime.mode is missing. Set it to what this deployment runs: api, worker or all."
         )
-    asked = mode or of_file or ("all" if jobs and http else "worker" if jobs or (services and not http) else "api")
+    asked = mode or of_file or ("all" if jobs and http else "api" if http else "worker")
     if asked == "all" and not (http and (jobs or services)):  # it runs whatever the program has
         asked = "api" if http else "worker"
     if asked != "worker" and not http:
@@ -251,7 +251,8 @@ def mode_of(app: AppView, mode: str | None) -> str:
     if asked != "api" and not (jobs or services):
         raise StartRefused(
             f"Mode {mode or of_file or asked!r} runs jobs, but this application has no job with a handler, no "
-            "subscription and no lifecycle. Declare one, or add its module to App(include=[…])."
+            "subscription and no lifecycle. Declare one, or add its module to App(include=[…]). In Django, tasks "
+            "belong in an installed app's tasks.py."
         )
     return asked
 
