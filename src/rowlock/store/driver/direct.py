@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from sqlalchemy import Connection, TextClause, TextualSelect
 from sqlalchemy.engine.default import DefaultDialect
-from sqlalchemy.exc import DBAPIError, InternalError, NotSupportedError
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import await_only
 
 from rowlock.store.driver import connection_events
@@ -24,6 +24,8 @@ from rowlock.store.driver.borrowed import Borrowed
 OWN = "rowlock_own"
 """The execution option that marks the engines whose connections only Rowlock uses."""
 _SCRIPTS = "rowlock_scripts"
+_STALE = ("InvalidCachedStatementError", "InternalServerError")
+"""asyncpg's errors for a prepared statement that a migration has made invalid for good."""
 Params = Mapping[str, Any] | tuple[Any, ...]
 
 
@@ -168,9 +170,8 @@ def _raise(conn: Connection, error: BaseException, sql: str, cursor: Any = None)
     is_drivers = isinstance(error, conn.dialect.loaded_dbapi.Error)  # with a statement, any error would be wrapped
     try:
         conn._handle_dbapi_exception(error, sql if is_drivers else None, None, cursor, None)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    except (NotSupportedError, InternalError):
-        # After a migration, asyncpg's prepared statements can be invalid for good.
-        if conn.dialect.driver == "asyncpg" and _is_own(conn):
+    except DBAPIError:
+        if conn.dialect.driver == "asyncpg" and type(error).__name__ in _STALE:
             conn.invalidate()
         raise
 
