@@ -688,7 +688,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         with SchemaFailures() as failures:
             for name, db in self.databases.items():
                 with failures.of(db):
-                    made[name] = db.run(migrations.migrate, breaking=False)
+                    made[name] = db.run(migrations.migrate)
         return made
 
     async def amigrate(self) -> dict[str, list[str]]:
@@ -697,7 +697,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         with SchemaFailures() as failures:
             for name, db in self.databases.items():
                 with failures.of(db):
-                    made[name] = await db.arun(migrations.migrate, breaking=False)
+                    made[name] = await db.arun(migrations.migrate)
         return made
 
     def close(self) -> None:

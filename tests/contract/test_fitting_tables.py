@@ -157,7 +157,7 @@ async def test_a_start_creates_tables_but_applies_no_breaking_migration(
         patch.setattr(migrations, "MIGRATIONS", older)
         with pytest.raises(TablesTooNew, match="rowlock migrate"):
             await start(app)
-    db.run(migrations.migrate)
+    db.run(migrations.migrate, allow_breaking=True)
     await start(app)
     assert app.migrate() == {"default": []}
 
@@ -171,7 +171,7 @@ async def test_a_start_creates_a_tenant_schema_but_applies_no_breaking_migration
     last = Migration("last", (), breaking=True)
     monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, last))
     app = app_factory(jobs, settings=settings(database, schemas=["old", "new"]), migrate=False)
-    app.databases["default"].run(migrations.migrate)
+    app.databases["default"].run(migrations.migrate, allow_breaking=True)
     await start(app)
     assert [last.key in app.databases[f"default.{name}"].run(meta.read) for name in ("old", "new")] == [False, True]
 

@@ -176,7 +176,7 @@ async def test_an_older_version_continues_unless_a_migration_breaks_it(
     db.run(migrations.verify)
     assert db.run(migrations.migrate) == []
     release(Migration("cleanup", STEPS[3:], breaking=True))
-    db.run(migrations.migrate)
+    db.run(migrations.migrate, allow_breaking=True)
     monkeypatch.setattr(migrations, "MIGRATIONS", older)
     for function in (migrations.verify, migrations.migrate):
         with pytest.raises(TablesTooNew, match=r"'cleanup'.*Upgrade the rowlock package"):
@@ -294,7 +294,7 @@ def test_a_printed_upgrade_leaves_the_tables_as_migrate_does(
 
     install_old_tables()
     ping.enqueue()
-    app.databases["default"].run(migrations.migrate)
+    app.databases["default"].run(migrations.migrate, allow_breaking=True)
     migrated = contents()
 
     install_old_tables()

@@ -124,6 +124,33 @@ def test_atomic_stays_usable_after_database_busy(database: Database, tmp_path: P
     )
 
 
+@pytest.mark.databases("mariadb", reason="E4: only its keyed enqueues use a second connection")
+def test_atomic_keeps_its_rows_if_only_rowlocks_connection_fails(database: Database, tmp_path: Path) -> None:
+    # contract: E4, G2
+    Site(tmp_path, database.url).run(
+        """
+        import contextlib
+        from rowlock.errors import DatabaseUnavailable
+
+        def lose(own, *_):
+            own.exec_driver_sql("KILL CONNECTION_ID()")
+
+        @app.job(max_attempts=1, timeout=30)
+        def keyed(): ...
+
+        keyed.enqueue()
+        type(app.database.dialect.enqueue).find_active_nowait = staticmethod(lose)
+        with transaction.atomic():
+            Note.objects.create(text="kept")
+            with contextlib.suppress(DatabaseUnavailable):
+                keyed.using(key="k").enqueue()
+                raise AssertionError
+        assert texts() == ["kept"]
+        """,
+        migrate=True,
+    )
+
+
 @pytest.mark.databases("postgresql", reason="G1: only it has a search path")
 def test_own_schema_with_a_changing_search_path(database: Database, tmp_path: Path) -> None:  # contract: G1, G2
     schema = new_name()

@@ -123,7 +123,7 @@ def _migrate(db: Database, *, new_id: bool) -> tuple[list[str], list[str]]:
     """Migrate a database. Return what was created, and the lines to print."""
     from rowlock.store import migrations
 
-    done = db.run(migrations.migrate)
+    done = db.run(migrations.migrate, allow_breaking=True)
     if new_id:
         done.append(f"installation id {db.run(migrations.new_id)}")
     made = "Rowlock's tables" if "rowlock_job" in done else ", ".join(done)

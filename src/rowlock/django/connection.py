@@ -10,7 +10,7 @@ import django.db
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.django.dialects import Vendor
-from rowlock.errors import DatabaseBusy
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable, LoginRefused
 from rowlock.store.driver.borrowed import Borrowed
 
 
@@ -40,7 +40,7 @@ def django_errors(wrapper: Any) -> Generator[None]:
     """Treat a failed statement as the ORM does: mark `atomic()` for rollback, and raise one of `django.db`'s errors."""
     try:
         yield
-    except DatabaseBusy:  # the transaction is still usable, so the caller may try again
+    except (DatabaseBusy, DatabaseUnavailable, LoginRefused):  # these leave the caller's transaction usable
         raise
     except Exception as error:
         if wrapper.in_atomic_block and (isinstance(error, DBAPIError) or isinstance(error.__cause__, DBAPIError)):

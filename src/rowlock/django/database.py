@@ -149,7 +149,7 @@ class DjangoDatabase(Database):
         """Create or upgrade the tables on Django's connection, so that they have the same owner as Django's tables."""
         self.vendor.before_migration(self.wrapper)
         with django_errors(self.wrapper), qualifying(conn := self.borrow(), self):
-            migrations.migrate(conn, self)
+            migrations.migrate(conn, self, allow_breaking=True)
 
     @override
     def ambient_connection(self, *, always: bool, atomic: bool) -> AbstractContextManager[Connection | None]:

@@ -81,7 +81,7 @@ class CaseDatabase(Database):
                     try:
                         verify(conn, self)  # much faster than a migration that finds nothing to do
                     except NotMigrated:
-                        migrate(conn, self)
+                        migrate(conn, self, allow_breaking=True)
                     if is_new_file:
                         new_id(conn, self)  # the id tells this database from the other copies
                 self._ready = engine

@@ -323,9 +323,9 @@ class Dialect(ABC):
         """Return a query for the jobs whose ids are in these short, disjoint ranges."""
         return self.select_jobs(columns, [id for each in ranges for id in each])
 
-    def delete_by_id(self, conn: Connection, table: str, ids: Sequence[int]) -> None:
-        """Delete these rows without waiting for other rows, such as uncommitted ones."""
-        conn.exec_driver_sql(f"DELETE FROM {table} WHERE id {self.in_ids(ids)}")
+    def delete_by_id(self, conn: Connection, table: str, ids: Sequence[int], condition: str = "") -> None:
+        """Delete these rows without waiting for other rows, such as uncommitted ones. `condition` begins with AND."""
+        conn.exec_driver_sql(f"DELETE FROM {table} WHERE id {self.in_ids(ids)} {condition}")
 
     def skip_locked(self) -> str:
         """Return the FOR UPDATE SKIP LOCKED clause, if the database has one."""

@@ -25,7 +25,7 @@ OWN = "rowlock_own"
 """The execution option that marks the engines whose connections only Rowlock uses."""
 _SCRIPTS = "rowlock_scripts"
 _STALE = ("InvalidCachedStatementError", "InternalServerError")
-"""asyncpg's errors for a prepared statement that a migration has made invalid for good."""
+"""asyncpg's errors that can mean that a migration has made a prepared statement invalid for good."""
 Params = Mapping[str, Any] | tuple[Any, ...]
 
 

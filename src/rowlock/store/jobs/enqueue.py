@@ -139,10 +139,16 @@ def _join_all(
             yield from _refuse_lost_replacement(db, _with_results(insertions))
         for writes in extra:
             yield Step(partial(writes.after_insert, jobs=_with_results(insertions)))
-    except Exception:  # the caller may catch the error and commit
-        for insertion in insertions:
-            if not caller.invalidated:
+    except Exception as error:  # the caller may catch the error and commit
+        try:
+            for insertion in () if caller.invalidated else insertions:
                 yield Step(insertion.undo)
+        except DBAPIError as failure:
+            if not isinstance(error, DBAPIError):  # otherwise that error has aborted the transaction
+                raise TransactionConflict(
+                    "An enqueue has failed halfway, and its first jobs can't be removed from your transaction. Roll "
+                    "back, and run the whole transaction again."
+                ) from failure
         raise
 
 

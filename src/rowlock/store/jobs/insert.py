@@ -306,16 +306,13 @@ class Insertion:
 
     def undo(self, conn: Connection) -> None:
         """Delete the jobs that this call inserted in the caller's transaction."""
-        try:
-            self._delete(conn, list(self._ids.values()))
-        except DBAPIError:
-            return  # the transaction is aborted, so its rollback removes the jobs
+        self._delete(conn, list(self._ids.values()))
 
     def _delete(self, conn: Connection, ids: Sequence[int]) -> None:
+        # Check the nonce, because SQLite reuses the ids if an error has rolled the transaction back.
+        ours = f"AND SUBSTR(nonce, 1, {len(self._prefix)}) = '{self._prefix}'"
         for part in batched(ids, CHUNK):
-            # Check the nonce, because SQLite reuses the ids if an error has rolled the transaction back.
-            ours = f"id {self._db.dialect.in_ids(part)} AND SUBSTR(nonce, 1, {len(self._prefix)}) = '{self._prefix}'"
-            conn.exec_driver_sql(f"DELETE FROM rowlock_job WHERE {ours}")
+            self._db.dialect.delete_by_id(conn, "rowlock_job", part, ours)
 
     def _raise_after_deadline(self) -> None:
         if self._keyed and time.monotonic() >= self._deadline:

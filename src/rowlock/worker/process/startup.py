@@ -324,7 +324,7 @@ async def _installation(db: Database, seconds: float, *, automatic: bool, idle: 
     if automatic:
         with suppress(NotMigrated):
             return await bounded(db, db.aread(verify_for_worker, thorough=True), TRY_S)
-        if made := await db.arun(migrate, breaking=False):
+        if made := await db.arun(migrate):
             log.info("database %r: %s Rowlock's tables", db.name, "created" if "rowlock_job" in made else "upgraded")
     # A process that only enqueues needs no rights for the other tables, and MySQL then hides them.
     return await bounded(db, db.aread(verify if idle else verify_for_worker), TRY_S)
