@@ -87,6 +87,18 @@ def test_an_operator_can_only_cancel_it(app: App, table: JobTable) -> None:  # c
     assert [row.hold for row in table.rows(ids)] == [*[None] * (len(ids) - 1), "compensation"]
 
 
+@pytest.mark.parametrize("state", ["pending", "dead"])
+def test_an_unknown_phase_of_compensation_refuses_every_change(app: App, table: JobTable, state: str) -> None:
+    [id] = table.add(state=state, compensation="paused")
+    before, visitor = table.rows(), Visitor(app.dashboard(authorize=by_name))
+    visitor.text(f"/jobs/{id}")
+    app.jobs.explain(id)
+    for change in (app.jobs.run_now, app.jobs.replay, app.jobs.purge, app.jobs.cancel):
+        with pytest.raises(InvalidState):
+            change(id)
+    assert table.rows() == before
+
+
 def test_it_keeps_its_key_and_its_arguments(app: App, ping: Any, table: JobTable) -> None:  # contract: S1
     id = ping.using(key="k").enqueue().id
     table.change(id, **HELD)

@@ -89,7 +89,9 @@ class Transition(NamedTuple):
         """Return for an operator why this doesn't apply to a job, or None if it does."""
         if job.state not in self.sources:
             return f"it is {job.state}, not {' or '.join(self.sources)}."
-        return None if self.allows(job) else _REFUSALS[job.compensation]
+        if self.allows(job):
+            return None
+        return _REFUSALS.get(job.compensation, f"this version doesn't know its `compensation` ({job.compensation!r}).")
 
     @property
     def condition(self) -> str:
