@@ -227,7 +227,7 @@ async def test_jobs_get_done_at_over_a_second_for_each_request(
         proxy.mode("delay", 0.8)  # in each direction
         await work_for(30)
         done.clear()
-        await work_for(60)
+        await work_for(120)  # the jobs end in groups of twelve, so a minute would be too coarse
         proxy.mode("pass")
-        assert len(done) >= 40
+        assert len(done) >= 80
     assert not live.told("lost")

@@ -15,7 +15,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.version_sets import CHECK_EVERY, ensure_stored
+from rowlock.store.jobs.version_sets import ensure_stored, is_check_due
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Backlogs, JobVersion, Source
 
@@ -24,10 +24,10 @@ MIN_BACKLOG = 200
 
 
 def prepared(conn: Connection, db: SqlContext, source: Source) -> Source:
-    """Return the source to poll or claim with. This sends statements only once in `CHECK_EVERY`."""
+    """Return the source to poll or claim with. This sends statements only when a check is due."""
     ensure_stored(conn, db, source.versions)
     seen, host_now = db.backlogs, db.clock.host_now()
-    if seen.read_at is None or abs(host_now - seen.read_at) >= CHECK_EVERY:
+    if is_check_due(db, seen.read_at, host_now):
         seen = db.backlogs = Backlogs(host_now, db.dialect.pending_versions(conn))
     key = source.queue, source.versions.id
     if (is_behind := seen.is_behind.get(key)) is None:

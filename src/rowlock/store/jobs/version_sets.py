@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.store import schema
+from rowlock.store.driver.round_trip import Spacing
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import VersionSet, as_str
 
-CHECK_EVERY = timedelta(seconds=10)
+CHECK_EVERY_S = 10.0
 """How often to check that the set is still stored. A failover or restore can lose it, which stops all claims."""
 REFRESH_AFTER = timedelta(days=1)
 """The age at which a worker rewrites its stored version set, so that retention doesn't delete the set."""
 
 
+def is_check_due(db: SqlContext, checked_at: datetime | None, host_now: datetime) -> bool:
+    """Return whether a claim has to repeat one of its checks. On a slow server, they are further apart."""
+    period_s = db.round_trip.spaced(Spacing.CHECK, CHECK_EVERY_S)
+    return checked_at is None or abs(host_now - checked_at).total_seconds() >= period_s
+
+
 def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
-    """Store the worker's job versions if they are missing, stale or damaged. The check is cached for `CHECK_EVERY`."""
-    host_now, checked_at = db.clock.host_now(), db.version_sets.get(versions.id)
-    if checked_at is not None and abs(host_now - checked_at) < CHECK_EVERY:
+    """Store the worker's job versions if they are missing, stale or damaged. This looks only when a check is due."""
+    host_now = db.clock.host_now()
+    if not is_check_due(db, db.version_sets.get(versions.id), host_now):
         return
     c = schema.version_set.c
     # The host's clock is exact enough for an age in days.
