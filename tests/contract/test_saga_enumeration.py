@@ -37,7 +37,7 @@ PARTS = {"readme": 5, "awaiting": 5, "nested": 16, "parallel": 10, "grouped": 10
 AT_REST = ["cancel", "cancel by key", "enqueue", "replay"]
 IN_HANDLER = ["unseen cancel", "cancel by key", "enqueue", "replay", "crash", "bug", "shutdown", "timeout"]
 IN_CHARGE = [*IN_HANDLER, "client timeout"]
-TRIES = 5
+TRIES = 12
 Place = tuple[str, int]
 """A name, and how often the order has been there."""
 Plan = tuple[tuple[Place, str], ...]
