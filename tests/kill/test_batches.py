@@ -92,7 +92,9 @@ def batch_of(row: Any) -> int:
 # contract: P3, L1
 @mostly_slow("postgresql")
 def test_every_callback_runs_once_with_the_right_counts(kill_kit: Any, engine: sa.Engine) -> None:
-    kit = kill_kit(SOURCE, after=only_in_workers(QUICK_SWEEPS), job={"lease_ms": 1_000, "poll_ms": 20, "workers": 6})
+    # On a busy machine, four workers can keep SQLite's write lock from the operator for seconds.
+    job = {"lease_ms": 1_000, "poll_ms": 20, "workers": 6, "lock_wait_ms": 10_000}
+    kit = kill_kit(SOURCE, after=only_in_workers(QUICK_SWEEPS), job=job)
     module, chance = kit.module, random.Random(7)
     operator = Operator(module.app, engine, chance)
     batches: list[int] = []

@@ -89,7 +89,7 @@ def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.En
     table, records = Table(engine), kit.module.app.jobs
     first = kit.start()
     kit.wait_for("start", 3)
-    first.pause()
+    table.freeze(first)
     for name in ("more", "last"):
         assert records.cancel(done[name].id) is State.RUNNING
     first.kill()
@@ -117,7 +117,7 @@ def test_a_worker_that_froze_meanwhile_changes_nothing(kill_kit, engine: sa.Engi
     table, records = Table(engine), kit.module.app.jobs
     stopped = kit.start()
     kit.wait_for("start")
-    stopped.pause()
+    table.freeze(stopped)
     assert records.cancel(done.id) is State.RUNNING
     table.end_leases()
     other = kit.start()

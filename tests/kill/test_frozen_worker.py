@@ -71,7 +71,7 @@ def test_a_worker_that_froze_past_its_leases_changes_nothing(
     table = Table(engine)
     stopped = kit.start()
     kit.wait_for("start", 7)
-    stopped.pause()
+    table.freeze(stopped)
     monkeypatch.setenv("LONG_LEASES", "1")  # a stall must not cost the second worker its leases, too
     others = [kit.start()]  # after a first lost lease, the jobs restart together
     kit.wait_for("second", 7, timeout=60)

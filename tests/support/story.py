@@ -79,6 +79,13 @@ class Table:
         with self.engine.begin() as connection:
             connection.execute(sa.text(sql), values)
 
+    def freeze(self, worker: Worker) -> None:
+        """Pause a worker between two of its writes. On SQLite, it would otherwise keep the only write lock."""
+        with self.engine.connect() as connection:
+            if self.engine.name == "sqlite":
+                connection.exec_driver_sql("BEGIN IMMEDIATE")
+            worker.pause()
+
     def end_leases(self, *, in_s: float = -1) -> float:
         """Let the leases of a killed or frozen worker run out, and return when, in seconds since 1970.
 
