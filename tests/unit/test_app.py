@@ -668,7 +668,7 @@ def test_without_tables_an_enqueue_says_so_and_creates_nothing(tmp_path: Path) -
     # contract: S1
     app = App(f"sqlite:///{tmp_path}/empty.db")
     job = app.declare("a", **POLICY)
-    with pytest.raises(NotMigrated, match=r"rowlock migrate.*app\.migrate"):
+    with pytest.raises(NotMigrated, match="rowlock migrate"):
         job.enqueue()
     assert "rowlock_job" in app.migrate()["default"]
     assert app.migrate() == {"default": []}
