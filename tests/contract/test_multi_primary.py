@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
@@ -16,6 +16,7 @@ from chaos.clusters.node import wait_for
 from rowlock import AdvisoryLock, App, Context, QueueTable, RowLock
 from rowlock.errors import StartRefused
 from rowlock.store import migrations
+from rowlock.store.dialects.mysql import server
 from support.own import CannotStart
 from support.urls import plain
 from support.waiting import in_threads, wait_until
@@ -148,6 +149,32 @@ def test_a_migration_can_be_overtaken_from_another_node(nodes: Nodes, before: st
         slow.databases["default"].run(migrate)
         assert not waiting
         assert slow.databases["default"].run(migrations.check) == []
+
+
+def migrate_with_an_interruption(app: App) -> None:
+    """Migrate, while the server interrupts the first `ALTER TABLE`."""
+    instead = ["KILL QUERY CONNECTION_ID()"]
+
+    def interrupt(_conn: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+        return (instead.pop() if instead and statement.startswith("ALTER TABLE") else statement), parameters
+
+    sa.event.listen(app.databases["default"].engine(), "before_cursor_execute", interrupt, retval=True)
+    app.migrate()
+    assert not instead
+
+
+def test_a_migration_goes_on_after_an_interruption(nodes: Nodes) -> None:  # contract: V1
+    # That is how Galera aborts an `ALTER TABLE` that is in the way of another node's.
+    with app_on(nodes[0]) as app:
+        migrate_with_an_interruption(app)
+        assert app.databases["default"].run(migrations.check) == []
+
+
+@pytest.mark.databases("mariadb", reason="V1: the opposite case of Galera's")
+def test_without_a_cluster_an_operator_can_kill_a_migration(app_factory: Callable[..., App]) -> None:  # contract: V1
+    with pytest.raises(sa.exc.OperationalError) as raised:
+        migrate_with_an_interruption(app_factory(migrate=False))
+    assert server.code(raised.value) == 1317
 
 
 @pytest.mark.slow

@@ -72,6 +72,6 @@ class CatalogHooks(ABC):
         """Name what keeps vacuum from removing many dead rows of these tables, if anything does."""
         return None
 
-    def lost_migration_race(self, error: BaseException) -> bool:
+    def lost_migration_race(self, conn: Connection, db: DialectContext, error: BaseException) -> bool:
         """Return whether a concurrent migration on another primary may have caused this error."""
         return False

@@ -84,7 +84,10 @@ class MySQLCatalog(CatalogHooks):
             "Set log_bin on every node"
         )
 
-    def lost_migration_race(self, error: BaseException) -> bool:
+    def lost_migration_race(self, conn: Connection, db: DialectContext, error: BaseException) -> bool:
+        if server.code(error) == server.INTERRUPTED:
+            # Galera interrupts DDL that is in the way of another node's. Elsewhere, an operator wants it to stop.
+            return self.multi_primary_cluster(conn, db) == GALERA
         return server.code(error) in server.ALREADY_EXISTS | server.CONFLICTS
 
 
