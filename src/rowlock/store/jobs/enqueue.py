@@ -139,12 +139,15 @@ def _join_all(
             yield from _refuse_lost_replacement(db, _with_results(insertions))
         for writes in extra:
             yield Step(partial(writes.after_insert, jobs=_with_results(insertions)))
-    except Exception as error:  # the caller may catch the error and commit
+    except GeneratorExit:  # nobody would run another step
+        raise
+    except BaseException as error:  # the caller may catch it and commit, also a cancellation that its timeout caused
         try:
             for insertion in () if caller.invalidated else insertions:
                 yield Step(insertion.undo)
         except DBAPIError as failure:
-            if not isinstance(error, DBAPIError):  # otherwise that error has aborted the transaction
+            has_aborted = isinstance(error, DBAPIError) and db.dialect.errors.is_failed_transaction(failure)
+            if not has_aborted:
                 raise TransactionConflict(
                     "An enqueue has failed halfway, and its first jobs can't be removed from your transaction. Roll "
                     "back, and run the whole transaction again."
