@@ -390,7 +390,7 @@ def sleepers(engine: sa.Engine) -> int:
 @pytest.mark.parametrize("mode", ["transaction", "session", "direct"])
 @pytest.mark.parametrize("driver", ["url", "asyncpg", "sync", "own statement"])
 async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_pooler(
-    database: Database, engine: sa.Engine, driver: str, mode: str
+    database: Database, engine: sa.Engine, driver: str, mode: str, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: C8
     """PgBouncer 1.18 exits if such a request is abandoned. Each request is a new connection, which the proxy counts."""
     if mode != "direct":
@@ -426,6 +426,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
                 await task
         await wait_until_async(lambda: not sleepers(engine))
         assert (proxy.logins > logins[0]) == (mode == "direct")
+        assert not [each for each in caplog.records if each.name == "psycopg"]
         engine.dispose()  # `pooled` waits until no session is left
         await handlers.aclose()
         await app.aclose()

@@ -20,8 +20,10 @@ def allow(connection: Any, *, allowed: bool) -> None:
         raw.__class__ = original if allowed else _terminating(original)
     elif hasattr(raw, "_try_cancel"):
         raw.__dict__.pop("_try_cancel", None)
+        raw.__dict__.pop("_close_interrupted", None)
         if not allowed:
             raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
+            raw._close_interrupted = lambda _: raw.pgconn.finish()  # noqa: SLF001 - the original warns, too
 
 
 def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
