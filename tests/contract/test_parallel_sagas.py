@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -100,7 +101,8 @@ def test_the_timeout_ends_a_step_that_outlives_a_failed_one(shop: Shop, how: str
                 group.create_task(step)
 
     shop.t.app.on("dead")(lambda _: shop.note("dead"))
-    refund = ["refund"] if how == "group" else []  # a group raises its failure instead of the cancellation
+    # Before Python 3.13, a group raises its failure instead of the cancellation. Since then, the timeout counts.
+    refund = ["refund"] if how == "group" and sys.version_info < (3, 13) else []
     assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", *refund, "dead"])
 
 

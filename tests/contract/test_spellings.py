@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import subprocess
 import sys
@@ -97,7 +98,7 @@ class Shop:
             await ctx.atransaction("write", aattempt, ctx)
 
         handlers = {"job": (attempt, aattempt), "step": (steps, asteps)}[kind]
-        self.app.job(name=name, transactional=kind == "job")(handlers[asyncio.iscoroutinefunction(write)])
+        self.app.job(name=name, transactional=kind == "job")(handlers[inspect.iscoroutinefunction(write)])
 
     def run(self) -> dict[str, tuple[str, int, str]]:
         """Run each job to its end, one after the other, and return what became of its write."""
