@@ -389,12 +389,13 @@ def schedule_times(r: Round) -> None:
 
 
 def _wait_until_caught_up(r: Round, stored: sa.Table, name: str) -> None:
-    def is_behind() -> bool:
-        query = sa.select(stored.c.name).where(stored.c.name == name, stored.c.next_at < datetime.now(UTC))
+    def has_caught_up() -> bool:
+        # The row must be there. After a switch, a pooled connection can read from the old primary, which lags.
+        is_ahead = stored.c.next_at.is_(None) | (stored.c.next_at >= datetime.now(UTC))
         with r.engine.connect() as connection:
-            return bool(connection.scalar(query))
+            return bool(connection.scalar(sa.select(stored.c.name).where(stored.c.name == name, is_ahead)))
 
-    r.until(f"the schedule {name} catches up", lambda: not is_behind())
+    r.until(f"the schedule {name} catches up", has_caught_up)
 
 
 @contextmanager
