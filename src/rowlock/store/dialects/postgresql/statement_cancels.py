@@ -23,7 +23,7 @@ def allow(connection: Any, *, allowed: bool) -> None:
         raw.__dict__.pop("_close_interrupted", None)
         if not allowed:
             raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
-            raw._close_interrupted = lambda _: raw.pgconn.finish()  # noqa: SLF001 - the original warns, too
+            raw._close_interrupted = partial(_close_quietly, raw)  # noqa: SLF001
 
 
 def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
@@ -31,6 +31,11 @@ def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
     if isinstance(error := sys.exception(), CancelledError | KeyboardInterrupt | SystemExit):
         raise error
     return try_cancel(**options)  # a handler has left a stream or a COPY early, and still needs its connection
+
+
+def _close_quietly(raw: Any, _error: BaseException) -> None:
+    """Close the connection as psycopg would, but without its warning that the cancellation was interrupted."""
+    raw.pgconn.finish()
 
 
 @cache
