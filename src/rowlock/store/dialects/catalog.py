@@ -73,5 +73,5 @@ class CatalogHooks(ABC):
         return None
 
     def lost_migration_race(self, conn: Connection, db: DialectContext, error: BaseException) -> bool:
-        """Return whether a concurrent migration on another primary may have caused this error."""
+        """Return whether a concurrent migration on another primary may have caused this error. It may send a query."""
         return False
