@@ -24,7 +24,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import alone, busy, citus, compiled, own, ready, reuse, servers, suites
+from support import alone, busy, citus, compiled, late_logs, own, ready, reuse, servers, suites
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
@@ -66,6 +66,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
     config.pluginmanager.register(alone)
     config.pluginmanager.register(compiled)
+    config.pluginmanager.register(late_logs)
     config.option.loadscopereorder = False  # pytest-xdist would sort the files by their number of tests
     logging.getLogger("asyncio").addFilter(_is_not_a_cancelled_connect)
 
