@@ -17,6 +17,7 @@ import sqlalchemy as sa
 from chaos import tables, workload
 from chaos.config import Config
 from chaos.effects import EffectsLog
+from chaos.pace import Pace
 from chaos.targets import create_engine
 from rowlock import Call, Enqueued, RowlockError
 
@@ -66,8 +67,10 @@ class Client:
 class Producer:
     """One thread of a client. `release` returns the newest release."""
 
-    def __init__(self, name: str, client: Client, log: EffectsLog, seed: int, release: Callable[[], int]) -> None:
-        self.name, self.log, self.release = name, log, release
+    def __init__(
+        self, name: str, client: Client, log: EffectsLog, seed: int, release: Callable[[], int], pace: Pace
+    ) -> None:
+        self.name, self.log, self.release, self.pace = name, log, release, pace
         self.config, self.app, self.engine = client.config, client.app, client.engine
         self.random = Random(f"{seed} {name}")
         self.ids = (f"{name}-{number}" for number in itertools.count())
@@ -91,6 +94,7 @@ class Producer:
                     pass
                 if stop.wait(len(items) / rate()):
                     return
+                self.pace.wait()
                 with self.app.in_schema(schema := self._schema(items[0].name)):
                     self.send(items, kind, self._mode(kind, items), schema)
             self.rounds += 1

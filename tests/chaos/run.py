@@ -25,6 +25,7 @@ from chaos.effects import EffectsLog
 from chaos.faults import Injector
 from chaos.fleet import Fleet, Host
 from chaos.network import SLOW_SPELL, Network
+from chaos.pace import Pace
 from chaos.producer import Client, Producer, is_second_insert
 from chaos.targets import Target, create_engine
 from rowlock import Backoff
@@ -92,6 +93,7 @@ class Run:
         self._target, self._options, self._cleanup = target, options, cleanup
         self._log = EffectsLog(options.output)
         self._stop_faults, self._finished = threading.Event(), threading.Event()
+        self._pace = Pace()
         self._threads: list[threading.Thread] = []
         self._backlog = self._plain_backlog = self._limited_backlog = self._ended = 0
         self._started = self._printed = time.monotonic()
@@ -182,10 +184,12 @@ class Run:
 
         self._spawn("monitor", self._monitor)
         self._spawn("leases", self._record_renewals)
+        self._spawn("pace", self._pace.run)
         checks = [] if options.sagas else self._start_mixed_workload()
         saga_operator = self._spawn("sagas", self._sagas.run, self._stop_faults, self._finished)
         if not options.sagas:
             self._work_without_faults()
+        self._pace.end()
         self._log.write("faults_begin")
         for injector in self._injectors:
             arguments = (options.seed, options.only, self._log, self._stop_faults, self._is_fault_due)
@@ -213,7 +217,8 @@ class Run:
         self._log.write("finish")
 
     def _producer(self, name: str, client: Client) -> Producer:
-        self._producers.append(Producer(name, client, self._log, self._options.seed, lambda: self._fleet.release))
+        seed, fleet = self._options.seed, self._fleet
+        self._producers.append(Producer(name, client, self._log, seed, lambda: fleet.release, self._pace))
         return self._producers[-1]
 
     def _start_mixed_workload(self) -> list[threading.Thread]:
@@ -450,6 +455,7 @@ class Run:
 
     def _stop_threads(self) -> None:
         """Let faults in progress finish, so that none restarts a server or a worker after the clean-up."""
+        self._pace.end()
         self._stop_faults.set()
         self._finished.set()
         deadline = time.monotonic() + STALL_TIMEOUT

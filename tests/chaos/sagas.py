@@ -270,6 +270,7 @@ class Operator:
 
     def _start(self) -> None:
         p, random = self._p, self._p.random
+        p.pace.wait()
         self._plans = self._plans or random.sample(list(PLANS), len(PLANS))
         item, plan = f"{next(p.ids)}.", self._plans.pop()  # with the dot, no root's item is part of another
         kind = random.choices(["thread", "async", "process"], [4, 4, 1])[0]

@@ -28,6 +28,7 @@ def repeat(
 ) -> None:
     seconds = 0.3
     while not stop.wait(seconds):
+        p.pace.wait()
         with suppress(*ERRORS):
             scenario(p)
         seconds = pause()

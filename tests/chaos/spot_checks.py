@@ -51,6 +51,7 @@ class SpotChecks:
     def repeat(self, check: Callable[[Round], None], stop: threading.Event) -> None:
         pause = CHECKS.index(check) * 0.4
         while not stop.wait(pause):
+            self.producer.pace.wait()
             is_complete = Round(self.producer, self.drained).run(check)
             if is_complete:
                 self.untried.discard(check)
