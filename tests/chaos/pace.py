@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
 from pathlib import Path
 
 TICK = 0.05
@@ -37,12 +36,12 @@ class Pace:
             if not self._has_ended:
                 self._turn.wait()
 
-    def run(self, read: Callable[[], tuple[int, int]] = cpu_times) -> None:
+    def run(self) -> None:
         """Give turns until `end` is called."""
-        samples, last_turn = deque([read()], WINDOW + 1), time.monotonic()
+        samples, last_turn = deque([cpu_times()], WINDOW + 1), time.monotonic()
         while not self._has_ended:
             time.sleep(TICK)
-            samples.append(read())
+            samples.append(cpu_times())
             idle, total = (after - before for before, after in zip(samples[0], samples[-1], strict=True))
             if idle >= MIN_IDLE * total or time.monotonic() - last_turn >= LONGEST_PAUSE:
                 last_turn = time.monotonic()

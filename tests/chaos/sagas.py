@@ -228,7 +228,7 @@ SELECT id, job, payload, state, compensation, run_at, error_category, error_clas
 
 
 class Operator:
-    """Starts sagas, and cancels, wakes and replays them. It reads their states anew in each round, and never waits."""
+    """Starts sagas, and cancels, wakes and replays them. It reads their states anew in each round."""
 
     def __init__(self, p: Producer) -> None:
         self._p, self._jobs = p, p.app.jobs
