@@ -58,6 +58,8 @@ class Order:
     slow: set[int] = field(default_factory=set)
     """The jobs whose retry times out, too."""
     has_moved: bool = True
+    has_strayed: bool = False
+    """Whether its job ended just before an enqueue or a replay in passing, which therefore took effect."""
     charged: set[int] = field(default_factory=set)
     sent: set[int] = field(default_factory=set)
     """The charges that have begun. Those that were given up arrive late."""
@@ -75,7 +77,7 @@ class Order:
 
     @property
     def has_missed(self) -> bool:
-        return self.happened < len(self.plan)
+        return self.happened < len(self.plan) or self.has_strayed
 
 
 def is_refused(change: Callable[..., object], id: int, **options: Any) -> bool:
@@ -257,8 +259,8 @@ class World:
             is_void = all(is_refused(self.jobs.replay, id, dry_run=True) for id in {*order.ids, *order.children})
         else:
             is_void = "cancel" in event and is_refused(self.jobs.cancel, order.ids[-1], dry_run=True)
-        if is_void:
-            self.request(order, event)
+        if is_void and self.request(order, event) and event in {"enqueue", "replay"}:
+            order.has_strayed = True
         return is_void
 
     def request(self, order: Order, event: str) -> bool:
@@ -313,10 +315,10 @@ class World:
     def run(self, plans: list[Plan]) -> list[Plan]:
         """Run and check an order for each plan. Return the plans with one more event."""
         following: list[Plan] = []
-        # Parallel steps race, so an order can end before a planned place. It is checked, and its plan runs again.
+        # Steps race, so an order can end before a planned place, or stray. It is checked, and its plan runs again.
         for _ in range(TRIES):
             orders = [order for part in batched(plans, 200) for order in self._run(part)]
-            following += [plan for order in orders for plan in order.following]
+            following += [plan for order in orders if not order.has_strayed for plan in order.following]
             plans = [order.plan for order in orders if order.has_missed]
         self.endings.update("missed" for _ in plans)
         return following
