@@ -72,7 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _is_not_a_cancelled_connect(record: logging.LogRecord) -> bool:
-    """A cancelled asyncpg connect leaves a failed future, which is logged when it is collected in any later test."""
+    """A cancelled asyncpg connect leaves a failed future, which asyncio can log even in the same test."""
     return "<Future finished exception=ConnectionError('unexpected connection_lost() call')>" not in record.getMessage()
 
 
