@@ -24,7 +24,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import alone, busy, citus, compiled, late_logs, own, ready, reuse, servers, suites
+from support import alone, busy, citus, compiled, late_logs, own, ready, reuse, servers, snapshot_isolation, suites
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
@@ -55,6 +55,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--citus",
         choices=("cluster", "statements"),
         help=f"run PostgreSQL's tests on the cluster in ${citus.VARIABLE}, or with its statements on plain PostgreSQL",
+    )
+    parser.addoption(
+        "--snapshot-isolation",
+        choices=("on", "off"),
+        help="set MariaDB's innodb_snapshot_isolation; by default, only tests/races turns it on",
     )
 
 
@@ -166,11 +171,12 @@ def database(
     if dialect == "sqlite":
         yield SQLite(tmp_path / "test.db")
     elif {"migrated_database", "app_factory"} & set(request.fixturenames) and not needs_new_tables:
-        with reuse.migrated(server(dialect), dialect) as lent:
+        with reuse.migrated(server(dialect), dialect) as lent, snapshot_isolation.as_chosen(request, lent):
             yield lent
     else:
         made = make_database(server(dialect), dialect)
-        yield made
+        with snapshot_isolation.as_chosen(request, made):
+            yield made
         made.clear()
 
 

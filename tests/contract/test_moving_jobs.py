@@ -17,6 +17,7 @@ from rowlock.features.steps import cancelling, children
 from rowlock.store.admin import bulk, by_state
 from rowlock.store.admin.replay import Replay
 from rowlock.testing import TestApp
+from support import snapshot_isolation
 from support.celery_shop import Shop, shop  # noqa: F401
 from support.databases import Database
 from support.races import each_gap
@@ -164,7 +165,7 @@ def test_a_change_doesnt_miss_a_named_job_that_is_newer_than_the_snapshot(app: A
         with snapshot(rival) as conn:
             before = jobs.get(order.using(key=f"k{number}", delay="1h").enqueue().id)
             named = {by: {"id": before.id, "ids": [before.id], "key": before.key}[by]}
-            if conn.dialect.name == "postgresql":
+            if conn.dialect.name == "postgresql" or snapshot_isolation.is_on(rival.engine):
                 with pytest.raises(TransactionConflict):
                     change(connection=conn, **named)
                 continue

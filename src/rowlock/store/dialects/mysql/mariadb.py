@@ -9,7 +9,8 @@ doesn't need the fast path, because its settlement shares the claim's round trip
 
 from __future__ import annotations
 
-from typing import ClassVar
+from contextlib import closing
+from typing import Any, ClassVar
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
@@ -17,11 +18,38 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
+from rowlock.store.dialects.mysql.connector import MySQLConnector
 from rowlock.store.dialects.mysql.dialect import MySQL
 from rowlock.store.dialects.mysql.enqueue import MySQLEnqueue
 from rowlock.store.types import DialectContext, FencedUpdate, Records
 
 AT_ONCE = "SET STATEMENT innodb_lock_wait_timeout = 0 FOR "
+
+
+class MariaDBConnector(MySQLConnector):
+    """`dialect.connector` for MariaDB."""
+
+    def on_connect(self, connection: Any, db: DialectContext) -> None:
+        super().on_connect(connection, db)
+        _turn_off_snapshot_isolation(connection)
+
+    def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
+        super().on_handler_connect(connection, db)
+        _turn_off_snapshot_isolation(connection)
+
+
+def _turn_off_snapshot_isolation(connection: Any) -> None:
+    """Let the session's locking reads see the newest rows, as READ COMMITTED promises.
+
+    `innodb_snapshot_isolation` is on by default since 11.6.2. It is meant for REPEATABLE READ. But a locking read with
+    a subquery also has a snapshot, and would fail with error 1020 if a row changed while it ran.
+    """
+    with closing(connection.cursor()) as cursor:
+        try:
+            cursor.execute("SET SESSION innodb_snapshot_isolation = OFF")
+        except Exception as error:  # each driver has its own classes
+            if server.code(error) != server.UNKNOWN_VARIABLE:  # each series got it in another patch release
+                raise
 
 
 class MariaDBEnqueue(MySQLEnqueue):
@@ -42,6 +70,7 @@ class MariaDB(MySQL):
 
     def __init__(self) -> None:
         super().__init__()
+        self.connector = MariaDBConnector(self)
         self.enqueue = MariaDBEnqueue(self)
 
     def or_increment(self, table: str, key: str, *columns: str, only_if: str) -> str:
