@@ -1,7 +1,7 @@
 # A fresh clone needs only make and Python 3.11 or newer. Each target installs what it needs.
 define HELP
 make demo      two workers, one of which is killed; INPUT=path names a folder of Markdown
-make test      the main tests, in under three minutes; SUITE=all runs everything, SUITE=list shows the others
+make test      the main tests, in under three minutes; FILES="…" runs all cases of these files; SUITE=list shows more
 make check     formatting, lint, types and layers
 make fmt       formats the code
 make api       rewrites tests/unit/public_api.txt, after you change a signature, a setting, a command or a metric
@@ -19,30 +19,37 @@ endef
 
 define SUITES
 Each test case is in exactly one of these:
-SUITE=main              each feature on SQLite, and the core tests on PostgreSQL and MariaDB, too; the default
-SUITE=rest              every other story once, and on each database that changes its SQL or its locking
-SUITE=kill              the same for real workers that are killed
-SUITE=slow              the same for cases that take minutes or a gigabyte
-SUITE=repeats           those stories again, on the other databases; ARGS="-m mysql" picks one
+SUITE=main                each feature on SQLite, and the core tests on PostgreSQL and MariaDB, too; the default
+SUITE=rest                one case of every other test function, and one on each database that changes its SQL or locking
+SUITE=kill                real workers that are killed, in each variant; run it after you change worker/
+SUITE=slow                tests that take minutes or a gigabyte, in each variant
+SUITE=repeats             all other variants and databases; ARGS="-m mysql" picks one
 These run the same cases in other ways:
-SUITE=all               everything in one run
-SUITE=citus             the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
-SUITE=citus-statements  the core tests with Citus's statements, on plain PostgreSQL
+SUITE=all                 everything in one run, or all cases of FILES="…"
+SUITE=crashes             the three files of tests/kill that a landing runs, on SQLite and PostgreSQL
+SUITE=snapshot-isolation  the core tests with MariaDB's innodb_snapshot_isolation, and the races without it
+SUITE=citus               the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
+SUITE=citus-statements    the core tests with Citus's statements, on plain PostgreSQL
 These need micromamba:
-SUITE=lowest            the core tests with the lowest allowed dependencies
-SUITE=sqlalchemy        the main and core tests with the newest SQLAlchemy, even if it is a pre-release
-SUITE=matrix            the oldest and newest Python, PostgreSQL, MySQL, Celery and dependencies; LEGS="…" picks some
-SUITE=django            the newest Django, and Django's own task tests
-SUITE=clusters          fail-overs of Patroni, Galera and MySQL group replication; CLUSTERS=galera picks one
+SUITE=lowest              the core tests with the lowest allowed dependencies
+SUITE=sqlalchemy          the main and core tests with the newest SQLAlchemy, even if it is a pre-release
+SUITE=matrix              the oldest and newest Python, PostgreSQL, MySQL, Celery and dependencies; LEGS="…" picks some
+SUITE=django              the newest Django, and Django's own task tests
+SUITE=clusters            fail-overs of Patroni, Galera and MySQL group replication; CLUSTERS=galera picks one
 
 WORKERS=4 sets how many processes share the tests. WORKERS=0 is for a debugger.
+ON=newest uses the newest supported Python, and needs micromamba.
 endef
 
-VENV := .venv
+ON := default
+VENV_default := .venv
+VENV_newest := .venvs/newest
+VENV := $(or $(VENV_$(ON)),$(error There is no ON=$(ON). Use ON=newest, or leave it out))
 BIN := $(VENV)/bin
 # Under CI, no test may be skipped for a missing package.
 STAMP := $(VENV)/$(if $(filter true,$(CI)),.compiled,.installed)
-SUITE := main
+FILES :=
+SUITE := $(if $(FILES),all,main)
 WORKERS ?= 3
 DIST := loadfile
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist $(DIST)
@@ -60,8 +67,14 @@ help:
 venv: $(STAMP)
 venv-compiled: $(VENV)/.compiled
 
-$(VENV)/.installed: pyproject.toml requirements-dev.txt .ci/venv
-	@bash .ci/venv $(VENV)
+.venv/.installed: pyproject.toml requirements-dev.txt .ci/venv
+	@bash .ci/venv $(@D)
+	@touch $@
+
+.venvs/newest/.installed: .venv/.installed
+	@bin=$$(.ci/install python=$$(.ci/python-version newest)) && .venv/bin/uv venv --quiet --clear --seed --python "$$bin/python" $(@D)
+	@.venv/bin/uv pip install --quiet --python $(@D) --constraint requirements-dev.txt \
+		--editable . --requirements pyproject.toml --all-extras --group dev
 	@touch $@
 
 $(VENV)/.compiled: $(VENV)/.installed
@@ -82,7 +95,7 @@ lock: $(STAMP)
 		--no-annotate --custom-compile-command "make lock" --output-file requirements-dev.txt $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venvs dist site .cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf .venv .venvs dist site .cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache
 
 # --- tests ---
 
@@ -96,14 +109,21 @@ suite-%:
 
 # tests/support/suites.py puts each case in one of these.
 suite-main suite-rest suite-kill suite-slow suite-repeats: suite-%: $(STAMP)
-	$(PYTEST) --suite=$* $(ARGS)
+	$(PYTEST) --suite=$* $(FILES) $(ARGS)
 
 suite-rest suite-kill suite-slow suite-repeats: WORKERS = 4
 # Some of their files take half an hour, so the processes share them by case.
-suite-slow suite-repeats suite-all: DIST = loadgroup
+suite-slow suite-repeats suite-all suite-crashes: DIST = loadgroup
 
 suite-all: $(STAMP)
-	$(PYTEST) $(ARGS)
+	$(PYTEST) $(FILES) $(ARGS)
+
+suite-crashes: $(STAMP)
+	$(PYTEST) -m "sqlite or postgresql" $(patsubst %,tests/kill/test_%.py,crash frozen_worker transactional) $(ARGS)
+
+suite-snapshot-isolation: $(STAMP)
+	$(PYTEST) --snapshot-isolation=on -m "core and mariadb and not slow" $(ARGS)
+	$(PYTEST) --snapshot-isolation=off -m "mariadb and not slow" tests/races $(ARGS)
 
 suite-citus: $(STAMP)
 	$(PYTEST) --citus=cluster -m "core and postgresql and not slow" $(ARGS)

@@ -23,12 +23,12 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=6g # tests kill process trees, and keep throw-away servers in /dev/shm
-    # On two cores, `rest` takes 15 to 25 minutes. Installing the packages, MySQL and .venv takes a few more.
+    # On two cores, `rest` takes 10 to 15 minutes. Installing the packages, MySQL and .venv takes a few more.
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        part: [check, main, rest]
+        part: [check, main, rest, crashes]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -37,11 +37,6 @@ jobs:
       - run: .ci/run "$PART"
         env:
           PART: ${{ matrix.part }}
-      - name: A few kill tests
-        if: matrix.part == 'main'
-        run: make test SUITE=kill WORKERS=0
-        env:
-          ARGS: -m "sqlite or postgresql" tests/kill/test_crash.py tests/kill/test_frozen_worker.py tests/kill/test_transactional.py
 
   desktop:
     name: ${{ matrix.system }}

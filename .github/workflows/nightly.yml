@@ -18,11 +18,11 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=6g --privileged # a few kill tests and chaos faults create namespaces and mounts
-    timeout-minutes: 180
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        part: [kill, chaos, slow, repeats, citus-statements, django, clusters]
+        part: [kill, chaos, slow, repeats, rest-on-oldest, snapshot-isolation, citus-statements, django, clusters]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -46,8 +46,8 @@ jobs:
           - lowest
           - sqlalchemy # its newest release or pre-release
           - celery # the same
-          - python=3.11 # the Python legs use the newest dependencies, not the lock file
-          - python=3.15
+          - python=oldest # the Python legs use the newest dependencies, not the lock file
+          - python=newest
           - postgresql=13
           - postgresql=18
           - mysql=8.0.19

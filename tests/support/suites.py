@@ -1,13 +1,14 @@
 """The suites of `make test SUITE=…`. Each test case is in exactly one, and the choice is the same in every run.
 
-A *story* is a test with its parameters, apart from the database. A landing runs `main`, `rest` and `kill`. They have
-each story once, and again on each database that changes its SQL or its locking. `repeats` has the other cases.
+A landing runs `main` and `rest`. Together they have each test function once, and again on each database that changes
+its SQL or its locking. `kill` and `slow` have each variant of their functions in the same way. `repeats` has all other
+cases. A *variant* is a test function with its parameters, apart from the database.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import hypothesis
 import pytest
@@ -21,21 +22,24 @@ MAIN_DIALECTS = ("sqlite", "postgresql", "mariadb")
 SUITES = ("main", "rest", "kill", "repeats", "slow")
 NOT_MAIN = ("kill", "races", "plans")  # folders
 
+Case = pytest.Function
 
-def assign(items: Sequence[pytest.Function]) -> dict[pytest.Function, str]:
+
+def assign(cases: Sequence[Case]) -> dict[Case, str]:
     """Return the suite of each case."""
-    repeats, suites, taken = _repeats(items), {}, set()
-    for item in items:
-        variant = _variant(item)
-        if item in repeats:
-            suites[item] = "repeats"
-        elif _is(item, "slow"):
-            suites[item] = "slow"
-        elif _is_for(item, "main", MAIN_DIALECTS) or (_can_be_main(item) and variant not in taken):
-            suites[item] = "main"
-            taken.add(variant)
-        else:
-            suites[item] = "kill" if _folder(item) == "kill" else "rest"
+    suites = dict.fromkeys(cases, "repeats")
+    for of_function in _grouped(cases, lambda case: case.function):
+        quick = []
+        for case in _on_needed_databases(of_function):
+            if _is(case, "slow"):
+                suites[case] = "slow"
+            elif _folder(case) == "kill":
+                suites[case] = "kill"
+            else:
+                quick.append(case)
+        main = _choose_main(quick)
+        suites |= dict.fromkeys(main, "main")
+        suites |= dict.fromkeys(_choose_rest(quick, main), "rest")
     return suites
 
 
@@ -44,79 +48,112 @@ def has_cases_in(suite: str, folder: str) -> bool:
     return suite in {"repeats", "slow"} or (suite == "kill") == (folder == "kill")
 
 
-def dialect_of(item: pytest.Function) -> str | None:
-    dialect = _parameters(item).get("dialect")
+def dialect_of(case: Case) -> str | None:
+    dialect = _parameters(case).get("dialect")
     return dialect if dialect in DIALECTS else None
 
 
-def _repeats(items: Sequence[pytest.Function]) -> set[pytest.Function]:
-    """Return the cases that only tell a story again, on another database."""
-    stories = defaultdict(list)
-    for item in items:
-        if dialect_of(item):
-            stories[_story(item)].append(item)
-    repeats = set()
-    for cases in stories.values():
-        if set(map(dialect_of, cases)) != {"mariadb", "mysql"}:  # otherwise the story is about their dialect
-            first = min(cases, key=_preference)
-            repeats |= {case for case in cases if case is not first and not _depends_on_its_database(case)}
-    return repeats
+# --- which databases a function needs ---
 
 
-def _story(item: pytest.Function) -> object:
-    given = {name: value for name, value in _parameters(item).items() if name != "dialect"}
-    return item.function, *(value if isinstance(value, str | int | float) else id(value) for value in given.values())
+def _on_needed_databases(cases: Sequence[Case]) -> list[Case]:
+    """Return a function's cases, without those that only repeat a variant on another database."""
+    needed = {case for case in cases if dialect_of(case) is None or _depends_on_its_database(case)}
+    for of_variant in _grouped(filter(dialect_of, cases), _variant):
+        if set(map(dialect_of, of_variant)) == {"mariadb", "mysql"}:  # the test is about their dialect
+            needed.update(of_variant)
+        else:
+            needed.add(min(of_variant, key=_cost))
+    return [case for case in cases if case in needed]
 
 
-def _preference(item: pytest.Function) -> tuple[bool, bool, int]:
-    """Order a story's cases, so that the cheapest one that really runs is first."""
-    dialect = dialect_of(item)
-    is_skipped = dialect == "sqlite" and _parameters(item).get("form") == "row lock"
-    return is_skipped, _is(item, "slow"), DIALECTS.index(dialect)
+def _variant(case: Case) -> object:
+    values = [value for name, value in _parameters(case).items() if name != "dialect"]
+    return tuple(value if isinstance(value, str | int | float) else id(value) for value in values)
 
 
-def _depends_on_its_database(item: pytest.Function) -> bool:
-    dialect, folder = dialect_of(item), _folder(item)
-    if dialect == "sqlite" and not _is(item, "slow"):
+def _cost(case: Case) -> tuple[bool, bool, int]:
+    """Order a variant's cases, so that the cheapest one that really runs is first."""
+    return _is_skipped(case), _is(case, "slow"), DIALECTS.index(dialect_of(case))
+
+
+def _depends_on_its_database(case: Case) -> bool:
+    if dialect_of(case) == "sqlite" and not _is(case, "slow"):
         return True
-    if folder == "races" and dialect != "mysql":  # MySQL locks as MariaDB does
+    if _folder(case) in {"races", "plans"}:
         return True
-    is_marked = _is(item, "core") or _is_for(item, "sql", SQL_DIALECTS) or _is_for(item, "main", DIALECTS)
-    return folder == "plans" or is_marked
+    return _is(case, "core") or _is_for(case, "sql", SQL_DIALECTS) or _is_for(case, "main", DIALECTS)
 
 
-def _can_be_main(item: pytest.Function) -> bool:
-    if _is(item, "rest") or _folder(item) in NOT_MAIN or hypothesis.is_hypothesis_test(item.obj):
+# --- which of a function's cases a landing runs ---
+
+
+def _choose_main(cases: Sequence[Case]) -> set[Case]:
+    marked = {case for case in cases if _is_for(case, "main", MAIN_DIALECTS)}
+    groups = _grouped(filter(_can_be_main, cases), _group_in_main)
+    return marked | {group[0] for group in groups}
+
+
+def _can_be_main(case: Case) -> bool:
+    if _is(case, "rest") or _folder(case) in NOT_MAIN or hypothesis.is_hypothesis_test(case.obj):
         return False
-    dialect = dialect_of(item)
-    return dialect not in SERVERS or (_is(item, "core") and dialect in MAIN_DIALECTS)
+    dialect = dialect_of(case)
+    return dialect not in SERVERS or (_is(case, "core") and dialect in MAIN_DIALECTS)
 
 
-def _variant(item: pytest.Function) -> object:
+def _group_in_main(case: Case) -> object:
     """Return a key of which `main` runs only the first case.
 
     For a contract test, that is one case for each database, each claim form, and sync and async handlers.
     """
-    if _folder(item) != "contract":
-        return item
-    given = _parameters(item)
+    if _folder(case) != "contract":
+        return case
+    given = _parameters(case)
     style = [value for value in given.values() if isinstance(value, str) and value in {"sync", "async"}]
-    return item.function, dialect_of(item), given.get("form"), given.get("is_async"), *style
+    return dialect_of(case), given.get("form"), given.get("is_async"), *style
 
 
-def _parameters(item: pytest.Function) -> dict[str, object]:
-    return item.callspec.params if hasattr(item, "callspec") else {}
+def _choose_rest(cases: Sequence[Case], main: set[Case]) -> list[Case]:
+    """Return the first case of each group that has none in `main`."""
+    running = [case for case in cases if not _is_skipped(case)]
+    return [group[0] for group in _grouped(running, _group_in_rest) if main.isdisjoint(group)]
 
 
-def _folder(item: pytest.Function) -> str:
-    return item.path.parent.name
+def _group_in_rest(case: Case) -> object:
+    """Return the case's database. If a server's SQL is the subject, add the claim form, because each has its own."""
+    dialect = dialect_of(case)
+    if dialect in SERVERS and _depends_on_its_database(case):
+        return dialect, _parameters(case).get("form")
+    return dialect
 
 
-def _is(item: pytest.Function, marker: str) -> bool:
-    return bool(item.get_closest_marker(marker))
+# --- reading cases ---
 
 
-def _is_for(item: pytest.Function, marker: str, default: Sequence[str]) -> bool:
+def _grouped(cases: Iterable[Case], key: Callable[[Case], object]) -> list[list[Case]]:
+    groups = defaultdict(list)
+    for case in cases:
+        groups[key(case)].append(case)
+    return list(groups.values())
+
+
+def _is_skipped(case: Case) -> bool:
+    return dialect_of(case) == "sqlite" and _parameters(case).get("form") == "row lock"
+
+
+def _parameters(case: Case) -> dict[str, object]:
+    return case.callspec.params if hasattr(case, "callspec") else {}
+
+
+def _folder(case: Case) -> str:
+    return case.path.parent.name
+
+
+def _is(case: Case, marker: str) -> bool:
+    return bool(case.get_closest_marker(marker))
+
+
+def _is_for(case: Case, marker: str, default: Sequence[str]) -> bool:
     """Return whether a case has this marker for its database. The marker's arguments name the databases."""
-    mark = item.get_closest_marker(marker)
-    return mark is not None and dialect_of(item) in {None, *(mark.args or default)}
+    mark = case.get_closest_marker(marker)
+    return mark is not None and dialect_of(case) in {None, *(mark.args or default)}

@@ -58,13 +58,13 @@ def test_every_case_is_in_a_suite_that_collects_its_folder() -> None:
         ("contract", ("sql",), suites.DIALECTS, None, "main rest repeats rest"),
         ("contract", ("core",), suites.DIALECTS, None, "main main main rest"),
         ("contract", ("slow",), suites.DIALECTS, None, "slow repeats repeats repeats"),
-        ("races", (), suites.DIALECTS, None, "rest rest rest repeats"),
+        ("races", (), suites.DIALECTS, None, "rest rest rest rest"),
         ("races", ("main",), suites.DIALECTS, None, "main main main rest"),
         ("plans", (), suites.DIALECTS, None, "rest rest rest rest"),
         ("kill", (), suites.DIALECTS, None, "kill repeats repeats repeats"),
     ],
 )
-def test_a_landing_has_each_story_once_and_where_its_database_matters(
+def test_a_landing_has_each_function_once_and_where_its_database_matters(
     folder: str, marks: tuple[str, ...], databases: tuple[str, ...], form: str | None, expected: str
 ) -> None:
     cases = [Case("test", folder, marks, dialect=dialect, form=form) for dialect in databases]
@@ -96,7 +96,52 @@ def test_main_runs_the_first_variant_of_each_claim_form_and_handler_kind() -> No
     choices = itertools.product(("row lock", "lease", "advisory"), (False, True), (1, 2))
     cases = [Case("test", dialect="sqlite", form=form, is_async=kind, size=size) for form, kind, size in choices]
     cases += [Case("other", dialect="sqlite", kind=kind, size=size) for kind in ("sync", "async") for size in (1, 2)]
-    assert list(suites.assign(cases).values()) == ["main", "rest"] * 8
+    assert list(suites.assign(cases).values()) == ["main", "repeats"] * 8
+
+
+@pytest.mark.parametrize(
+    ("folder", "marks", "first", "second"),
+    [
+        ("contract", ("rest",), "rest repeats repeats repeats", "repeats repeats repeats repeats"),
+        ("contract", ("sql",), "main rest repeats rest", "repeats repeats repeats repeats"),
+        ("contract", ("main",), "main main main rest", "main main main repeats"),
+        ("races", (), "rest rest rest rest", "repeats repeats repeats repeats"),
+        ("kill", (), "kill repeats repeats repeats", "kill repeats repeats repeats"),
+    ],
+)
+def test_a_landing_leaves_further_variants_to_the_night(
+    folder: str, marks: tuple[str, ...], first: str, second: str
+) -> None:
+    cases = [Case("test", folder, marks, dialect=dialect, size=size) for size in (1, 2) for dialect in suites.DIALECTS]
+    assert list(suites.assign(cases).values()) == f"{first} {second}".split()
+
+
+def test_a_landing_has_a_case_that_really_runs_and_the_sql_of_each_claim_form() -> None:
+    choices = list(itertools.product(("sqlite", "postgresql"), ("row lock", "lease", "advisory")))
+    cases = [Case("test", marks=("rest", "sql"), dialect=dialect, form=form) for dialect, form in choices]
+    assert list(suites.assign(cases).values()) == ["repeats", "rest", "repeats", "rest", "rest", "rest"]
+
+
+def test_make_runs_all_cases_of_given_files() -> None:
+    command = ["make", "--dry-run", "--old-file=.venvs/newest/.installed", "test", "FILES=a.py b.py", "ON=newest"]
+    shown = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    assert re.fullmatch(r"\.venvs/newest/bin/python -m pytest -n \d --dist \w+ a\.py b\.py\s*", shown)
+
+
+def test_a_landing_runs_main_on_the_oldest_python_and_its_other_tests_on_the_newest(tmp_path: Path) -> None:
+    for program in ("make", "micromamba"):
+        (tmp_path / program).write_text(f'#!/bin/sh\necho "$*" >>{tmp_path}/{program}.calls\n')
+        (tmp_path / program).chmod(0o755)
+    for program in ("bash", "cat", "dirname", "grep", "mktemp", "rm", "tee"):
+        (tmp_path / program).symlink_to(shutil.which(program) or program)
+    environment = {"PATH": str(tmp_path), "ROWLOCK_TEST_MYSQLD": "mysqld"}
+    subprocess.run([ROOT / ".ci/run"], env=environment, capture_output=True, check=True)
+    assert (tmp_path / "make.calls").read_text().splitlines()[2:] == [
+        "test SUITE=main ON=default",
+        "test SUITE=rest ON=newest",
+        "test SUITE=crashes ON=newest",
+        "chaos SEED=1 ON=newest",
+    ]
 
 
 @pytest.mark.parametrize("ci", ["", "true"])
@@ -109,7 +154,7 @@ def test_only_ci_installs_packages_and_starts_services(tmp_path: Path, ci: str) 
     environment = {"PATH": str(tmp_path), "CI": ci, "ROWLOCK_TEST_MYSQLD": "mysqld"}
     done = subprocess.run([ROOT / ".ci/run", "main"], env=environment, capture_output=True, text=True, check=True)
     calls = (tmp_path / "calls").read_text().splitlines()
-    assert calls[-2:] == ["make venv", "make test SUITE=main"]
+    assert calls[-2:] == ["make venv", "make test SUITE=main ON=default"]
     assert bool(calls[:-2]) == bool(ci)
     assert "apt-get install chromium" in done.stderr
 
