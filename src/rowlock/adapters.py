@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from rowlock.app import App
 from rowlock.errors import DeclarationError
 from rowlock.model.enqueue_options import NOTES_QUEUE, TASK_HEADER
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.job import Call, Job
 from rowlock.model.job_options import DeclareOptions, job_name
 from rowlock.model.log import log
@@ -46,6 +47,7 @@ __all__ = [
     "declare_task",
     "has_unfinished",
     "hosting",
+    "inspect_signature",
     "joined_connection",
     "lease_left_s",
     "log",

@@ -56,7 +56,7 @@ class TaskJob:
     def lock(self, args: list[Any], kwargs: dict[str, Any]) -> str:
         """Return the name of the task's lock for these arguments. Raises ArgumentError."""
         try:
-            call = inspect.signature(self.task.run).bind(*args, **kwargs)
+            call = adapters.inspect_signature(self.task.run).bind(*args, **kwargs)
             call.apply_defaults()
             return self.options["lock"].format_map(call.arguments)
         except (TypeError, ValueError, LookupError, AttributeError) as error:

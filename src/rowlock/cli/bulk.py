@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -17,6 +16,7 @@ from rowlock.cli.jobs import note_unknown
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, covering
+from rowlock.model.introspection import evaluate_signature
 from rowlock.model.validation import MAX_ID, counted
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
                 note_unknown(loaded_app, filter.get("job"))
             _print_result(scope, results, done, dry_run=dry_run, json=json)
 
-    signature = inspect.signature(change, eval_str=True)  # Typer reads the options from it
+    signature = evaluate_signature(change)  # Typer reads the options from it
     parameters = [each for each in signature.parameters.values() if verb in _OWN_OPTIONS.get(each.name, {verb})]
     vars(change)["__signature__"] = signature.replace(parameters=parameters)
     change.__doc__ = help

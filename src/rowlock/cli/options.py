@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
+from rowlock.model.introspection import evaluate_signature
 from rowlock.model.job_filter import FILTERS, checked_values
 
 Application = Annotated[
@@ -42,7 +43,7 @@ def with_filters(command: Callable[..., None]) -> Callable[..., None]:
         given = {name: options.pop(name) for name in FILTERS}
         command(**options, **checked_values(given, _option_name))
 
-    signature = inspect.signature(command, eval_str=True)
+    signature = evaluate_signature(command)
     *parameters, _ = signature.parameters.values()
     after_app = list(signature.parameters).index("app") + 1
     parameters[after_app:after_app] = map(_filter_parameter, FILTERS)

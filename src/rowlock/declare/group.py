@@ -13,7 +13,6 @@ from typing import (
     TypeAlias,
     TypeVar,
     Unpack,
-    get_type_hints,
     overload,
 )
 
@@ -30,6 +29,7 @@ from rowlock.features.schedules.schedule import ScheduleOptions, When, check_sch
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.group_registry import register_group, registered_groups
+from rowlock.model.introspection import annotations_of
 from rowlock.model.job import Codecs, Enqueuer, Job, P
 from rowlock.model.job_options import (
     AttemptLimits,
@@ -79,7 +79,7 @@ class JobOptions(DeclareOptions, ScheduleOptions, total=False):
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a string such as "1h"."""
 
 
-_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature", "typed"}
+_OPTIONS = frozenset(annotations_of(JobOptions)) - {"name", "signature", "typed"}
 
 
 class _Untyped:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Middleware
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.worker.attempts.middleware import name_of
@@ -83,7 +84,7 @@ class HookDecorators:
             DeclarationError: It isn't a function of one argument, or lacks `@contextmanager`.
         """
         try:
-            inspect.signature(middleware).bind(None)
+            inspect_signature(middleware).bind(None)
         except TypeError:
             raise DeclarationError(
                 f"app.middleware can't use {shown(middleware)}. Pass a function that takes one argument, the Context."

@@ -10,6 +10,7 @@ from inspect import Parameter
 from typing import Any, cast
 
 from rowlock.django.compat import normalize_json
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.payload.parameters import WRAPPER_KWARGS
 from rowlock.model.payload.scalars import is_lazy_text
 
@@ -30,7 +31,7 @@ def _with_plain_text(value: Any) -> Any:
 
 def parameters_of(task: Any) -> list[Parameter]:
     """Return the parameters that `enqueue` takes, without annotations, which mean nothing to Django."""
-    declared = list(inspect.signature(task.func).parameters.values())[int(task.takes_context) :]
+    declared = list(inspect_signature(task.func).parameters.values())[int(task.takes_context) :]
     parameters = [each.replace(annotation=Parameter.empty) for each in declared]
     if not hasattr(task.func, "__wrapped__"):
         return parameters
@@ -53,7 +54,7 @@ def without_annotations(accepts: Any) -> Any:
         def upgrade(*args: Any, **kwargs: Any) -> Any:
             return function(*args, **kwargs)
 
-        parameters = inspect.signature(function).parameters.values()
+        parameters = inspect_signature(function).parameters.values()
         signature = inspect.Signature([each.replace(annotation=Parameter.empty) for each in parameters])
         vars(upgrade)["__signature__"] = signature
         return upgrade

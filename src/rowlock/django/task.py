@@ -12,13 +12,14 @@ from rowlock.declare.group import JobOptions
 from rowlock.django import compat
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import EnqueueOptions
+from rowlock.model.introspection import annotations_of
 from rowlock.model.job import Call
 from rowlock.model.steps import Published, Signal, Until
 from rowlock.model.validation import did_you_mean
 
 # The excluded options have Django equivalents, such as `queue_name`, or don't apply to untyped arguments.
-JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "signature", "typed"}
-ENQUEUE_OPTIONS = frozenset(EnqueueOptions.__annotations__) - {"queue", "priority", "run_at", "schema"} | {"detached"}
+JOB_OPTIONS = frozenset(annotations_of(JobOptions)) - {"name", "queue", "priority", "database", "signature", "typed"}
+ENQUEUE_OPTIONS = frozenset(annotations_of(EnqueueOptions)) - {"queue", "priority", "run_at", "schema"} | {"detached"}
 TASK_OPTIONS = JOB_OPTIONS | ENQUEUE_OPTIONS - {"batch"}
 
 _HINTS = {

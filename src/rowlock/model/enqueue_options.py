@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypedDict, get_type_hints
+from typing import Any, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from rowlock.errors import ArgumentError
 from rowlock.model.batches import Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
+from rowlock.model.introspection import annotations_of
 from rowlock.model.settlement import State
 from rowlock.model.stored import StoredTime
 from rowlock.model.validation import (
@@ -143,7 +144,7 @@ class EnqueueRequest(msgspec.Struct, gc=False):
             )
 
 
-_OPTIONS = frozenset(get_type_hints(EnqueueOptions))
+_OPTIONS = frozenset(annotations_of(EnqueueOptions))
 _FOREIGN_OPTION_NAMES = {"countdown": "delay", "eta": "run_at", "session": "connection"}
 """Option names from other libraries, and Rowlock's names for them."""
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Union
 
 from rowlock.errors import DeclarationError
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.job import Job
 from rowlock.model.outcomes import Outcome
 from rowlock.model.signature import is_outcome_type, members_of, require_function, resolve_annotation
@@ -17,7 +18,7 @@ from rowlock.model.signature import is_outcome_type, members_of, require_functio
 def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> Any:
     """Return the handler's return type, excluding outcomes. None means no result, and Any means no annotation."""
     function = require_function(handler, job=job)
-    annotation = inspect.signature(function).return_annotation
+    annotation = inspect_signature(function).return_annotation
     if annotation is inspect.Signature.empty:
         return Any
     members = members_of(resolve_annotation(function, "return", annotation, names, job=job))

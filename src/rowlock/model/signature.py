@@ -9,9 +9,10 @@ import functools
 import inspect
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_origin
 
 from rowlock.errors import DeclarationError
+from rowlock.model.introspection import evaluate_annotation, inspect_signature, is_type_alias
 from rowlock.model.outcomes import Outcome
 from rowlock.model.validation import shown
 
@@ -33,8 +34,8 @@ def read_parameters(
             return parameter.empty
         try:
             found = resolve_annotation(function, parameter.name, parameter.annotation, names, job=job)
-        except DeclarationError:
-            if only is None:
+        except DeclarationError as error:
+            if only is None or _lacks_one_of(only, error):
                 raise
             return parameter.empty
         return found if only is None or any(is_annotated_as(cls, found) for cls in only) else parameter.empty
@@ -42,15 +43,21 @@ def read_parameters(
     return [each.replace(annotation=annotation_of(each)) for each in signature_of(handler).parameters.values()]
 
 
+def _lacks_one_of(classes: Sequence[type], error: DeclarationError) -> bool:
+    """Return whether the undefined name is that of such a class. Its parameter must not become an argument."""
+    cause = error.__context__
+    return isinstance(cause, NameError) and cause.name in {cls.__name__ for cls in classes}
+
+
 def signature_of(handler: Callable[..., Any]) -> inspect.Signature:
     """Return the wrapped function's signature, adjusted for decorators that change its parameters."""
     wrapped = getattr(handler, "__wrapped__", None)
     if wrapped is None or getattr(handler, "__signature__", None) is not None:
-        return inspect.signature(handler)
+        return inspect_signature(handler)
     inner = signature_of(wrapped)
     if not isinstance(handler, types.FunctionType):
         return inner
-    own = inspect.signature(handler, follow_wrapped=False)
+    own = inspect_signature(handler, follow_wrapped=False)
     if any(each.kind in _VARIADIC for each in own.parameters.values()):
         return _with_keywords_of(own, inner)
     return inner if len(own.parameters) == len(inner.parameters) else own
@@ -83,7 +90,7 @@ def require_callable_as(handler: Callable[..., Any], signature: Callable[..., An
     args = [None for each in parameters if each.kind < each.VAR_POSITIONAL]
     kwargs = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
     try:
-        inspect.signature(handler, follow_wrapped=False).bind(*args, **kwargs)
+        inspect_signature(handler, follow_wrapped=False).bind(*args, **kwargs)
     except TypeError as error:
         raise DeclarationError(f"{job}: `signature` doesn't fit the function ({error}). Make them match.") from None
 
@@ -151,10 +158,9 @@ def resolve_annotation(
     """Return an annotation as a type. A string may use the names of the function's module and those of `names`."""
     if annotation is inspect.Signature.empty:
         return None
-    holder = types.SimpleNamespace(__annotations__={name: annotation})
     what = "the return annotation" if name == "return" else f"the annotation of parameter {name!r}"
     try:
-        hints = get_type_hints(holder, globalns=function.__globals__, localns=dict(names), include_extras=True)
+        return evaluate_annotation(function, name, annotation, names)
     except NameError as exc:
         raise DeclarationError(
             f"{job}: {what} uses {exc.name!r}, which isn't defined where the job is declared. Import it in the job's "
@@ -162,7 +168,6 @@ def resolve_annotation(
         ) from None
     except Exception as exc:
         raise DeclarationError(f"{job}: {what} can't be read as a type ({exc}). Use a plain annotation.") from exc
-    return hints[name]
 
 
 def plain_type(annotation: Any) -> Any:
@@ -170,7 +175,7 @@ def plain_type(annotation: Any) -> Any:
     while True:
         if get_origin(annotation) is Annotated:
             annotation = get_args(annotation)[0]
-        elif type(annotation).__name__ == "TypeAliasType" and hasattr(annotation, "__value__"):
+        elif is_type_alias(annotation):
             annotation = annotation.__value__
         else:
             return annotation

@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, TypeAlias
 
 from rowlock.errors import DeclarationError
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.log import log
 from rowlock.model.validation import shown
 from rowlock.worker.monitoring.error_log import log_failure
@@ -23,7 +24,7 @@ def opener(given: Opener | None) -> Opener:
     if given is None:
         return nullcontext
     try:
-        inspect.signature(given).bind()
+        inspect_signature(given).bind()
         fits = not inspect.isasyncgenfunction(given)
     except TypeError:
         fits = False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
@@ -11,6 +10,7 @@ from typing import Any, Final, Literal, Never, TypeAlias, cast
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.reports import CREATED_AT, MinimumRetention
 from rowlock.model.durations import Duration, show
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.validation import check_span, shown, with_stop
 
 LifecycleClass: TypeAlias = Literal["record", "transient", "telemetry", "event", "audit"]
@@ -245,7 +245,7 @@ _ELSEWHERE = {
 def _refuse_misplaced(what: str, misplaced: Mapping[str, object]) -> None:
     """Raise `DeclarationError` for an option of another class, and name that class."""
     for name in misplaced:
-        own = {each.__name__: inspect.signature(each).parameters for each in (Retention, Ttl, Archive, Lifecycle)}
+        own = {each.__name__: inspect_signature(each).parameters for each in (Retention, Ttl, Archive, Lifecycle)}
         places = [place for place, names in {**own, **_ELSEWHERE}.items() if name in names]
         if not places:
             raise DeclarationError(f"{what} has no option {name!r}. Its options are {', '.join([*own[what]][:-1])}.")

@@ -10,6 +10,7 @@ from types import FunctionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_overloads
 
 from rowlock.errors import ArgumentError, DeclarationError, EncodeError
+from rowlock.model.introspection import annotations_of
 from rowlock.model.payload.codec import WireType, wire_type
 from rowlock.model.payload.signature_changes import with_fields
 from rowlock.model.payload.standard_value import STANDARD
@@ -97,9 +98,12 @@ def _plain_function(function: Any) -> Any:
 def _return_type(plain: Any) -> Any:
     if isinstance(plain, type):
         return plain
-    if not isinstance(plain, FunctionType) or "return" not in plain.__annotations__:
+    if not isinstance(plain, FunctionType):
         return Any
-    annotation, names = plain.__annotations__["return"], names_around(plain, {})
+    written = annotations_of(plain)
+    if "return" not in written:
+        return Any
+    annotation, names = written["return"], names_around(plain, {})
     found = resolve_annotation(plain, "return", annotation, names, job=f"function {plain.__qualname__}")
     return get_args(found)[-1] if get_origin(found) in (Awaitable, Coroutine) and get_args(found) else found
 

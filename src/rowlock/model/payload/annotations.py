@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, Generic, Protocol, TypeVar, cast, get_args, get_origin
 
 from rowlock.errors import DeclarationError
+from rowlock.model.introspection import annotations_of, evaluate_field
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,20 +28,25 @@ class Place:
         """Return an error whose message begins with this path."""
         return DeclarationError(f"{self.where}: {self.path}: {rule}")
 
+    def undefined(self, error: NameError) -> DeclarationError:
+        """Return the error for a name that an annotation at this path lacks."""
+        return self.error(
+            f"the annotation {error.name!r} can't be resolved. Define or import it at module level and outside of "
+            "TYPE_CHECKING, or declare the job in the function that defines it."
+        )
 
-def field_hints(tp: Any, place: Place, localns: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the annotations of a class, or of a parameterized generic like `Box[int]`, including inherited ones.
 
-    Raises `DeclarationError` if a name can't be found.
+def field_hints(tp: Any, fields: Iterable[str], place: Place, localns: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the types of these fields of a class, or of a parameterized generic like `Box[int]`.
+
+    A field without an annotation has None. Raises `DeclarationError` if a name can't be found.
     """
     cls = cast("type", get_origin(tp) or tp)
+    names = _names(cls, localns)
     try:
-        hints = get_type_hints(cls, localns=_names(cls, localns), include_extras=True)
+        hints = {name: evaluate_field(cls, name, names) for name in fields}
     except NameError as exc:
-        raise place.error(
-            f"the annotation {exc.name!r} can't be resolved. Define or import it at module level and outside of "
-            "TYPE_CHECKING, or declare the job in the function that defines it."
-        ) from exc
+        raise place.undefined(exc) from exc
     except DeclarationError as exc:  # from an Id[…] that is evaluated here
         raise place.error(str(exc)) from exc
     except Exception as exc:
@@ -80,9 +86,9 @@ def _binding_of(name: str, cls: type, bindings: dict[type, dict[Any, Any]]) -> d
     Two classes may bind the same type variable differently.
     """
     if issubclass(cls, dict):  # a TypedDict has no bases in its MRO, and its annotations repeat the inherited ones
-        declaring = [base for base in bindings if name in inspect.get_annotations(base)][-1:]
+        declaring = [base for base in bindings if name in annotations_of(base)][-1:]
     else:
-        declaring = [base for base in cls.__mro__ if name in inspect.get_annotations(base)][:1]
+        declaring = [base for base in cls.__mro__ if name in annotations_of(base)][:1]
     return bindings.get(declaring[0], {}) if declaring else {}
 
 

@@ -15,6 +15,8 @@ from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_ar
 
 import msgspec
 
+from rowlock.errors import DeclarationError
+from rowlock.model.introspection import annotations_of, inspect_signature
 from rowlock.model.payload.annotations import Place, field_hints
 from rowlock.model.payload.class_shape import Layout
 
@@ -71,11 +73,10 @@ def _builder(make: Callable[..., Any], put: Callable[[Any, str, Any], None] | No
 
 def _dataclass(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     _require_decorated(cls, "__dataclass_fields__", "@dataclass", place)
-    hints = field_hints(tp, place, localns)
-    for name, hint in hints.items():
-        if hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar):
+    fields = field_hints(tp, [field.name for field in dataclasses.fields(cls)], place, localns)
+    for name in cls.__dataclass_fields__:
+        if name not in fields and _is_init_var(tp, name, place, localns):
             raise place.under(f".{name}").error("an InitVar can't be stored. Make it a regular field.")
-    fields = {field.name: hints[field.name] for field in dataclasses.fields(cls)}
     for field in dataclasses.fields(cls):
         _require_init(field.name, field.init, place)
     defaults = _arguments(cls, fields, place)
@@ -85,18 +86,28 @@ def _dataclass(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     return Layout(cls, fields, _builder(cls, object.__setattr__ if runs_code else None), runs_code, defaults=defaults)
 
 
+def _is_init_var(tp: Any, name: str, place: Place, localns: Locals) -> bool:
+    try:
+        hint = field_hints(tp, [name], place, localns)[name]
+    except DeclarationError:  # a ClassVar's type may be imported only for type checkers
+        return False
+    return hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar)
+
+
 def _struct(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
-    hints = field_hints(tp, place, localns)
+    fields = field_hints(tp, cls.__struct_fields__, place, localns)
     runs_code = hasattr(cls, "__post_init__")
     build = _builder(cls, msgspec.structs.force_setattr if runs_code else None)
-    fields = {name: hints[name] for name in cls.__struct_fields__}
-    return Layout(cls, fields, build, runs_code, defaults=_arguments(cls, fields, place))
+    # A Struct's signature would evaluate all of its annotations. The defaults belong to the last fields.
+    last_fields = zip(reversed(fields), reversed(cls.__struct_defaults__), strict=False)
+    defaults = frozenset(name for name, default in last_fields if default is not msgspec.NODEFAULT)
+    return Layout(cls, fields, build, runs_code, defaults=defaults)
 
 
 def _typed_dict(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     hints: dict[str, Any] = {}
     optional: set[str] = set()
-    for name, written in field_hints(tp, place, localns).items():
+    for name, written in field_hints(tp, annotations_of(cls), place, localns).items():
         # Read Required and NotRequired from the annotation, because TypedDict misses them in string annotations.
         hints[name], required = _without_qualifiers(written)
         if not (name in cls.__required_keys__ if required is None else required):
@@ -120,12 +131,12 @@ def _without_qualifiers(hint: Any) -> tuple[Any, bool | None]:
 
 def _attrs(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     _require_decorated(cls, "__attrs_attrs__", "@attrs.define", place)
-    hints = field_hints(tp, place, localns)
     attributes = cls.__attrs_attrs__
+    hints = field_hints(tp, [attribute.name for attribute in attributes], place, localns)
     fields: dict[str, Any] = {}
     for attribute in attributes:
         _require_init(attribute.name, attribute.init, place)
-        fields[attribute.name] = hints.get(attribute.name, attribute.type)
+        fields[attribute.name] = hints[attribute.name] or attribute.type
         if fields[attribute.name] is None:
             raise place.under(f".{attribute.name}").error("the field has no type. Add an annotation.")
     aliases: dict[str, str] = {attribute.name: attribute.alias for attribute in attributes}
@@ -195,7 +206,7 @@ def _with_enum_values(hint: Any) -> Any:
 
 def _validator_by_name(cls: Any) -> Callable[[dict[str, Any]], Any]:
     """Return a function that makes a pydantic model from values by field name, whatever the fields' aliases."""
-    if "by_name" in inspect.signature(sys.modules["pydantic"].BaseModel.model_validate).parameters:
+    if "by_name" in inspect_signature(sys.modules["pydantic"].BaseModel.model_validate).parameters:
         return lambda values: cls.model_validate(values, by_name=True, by_alias=False)
 
     def validate(values: dict[str, Any]) -> Any:  # before pydantic 2.11, each value must be keyed by its alias
@@ -231,7 +242,7 @@ def _require_init(name: str, init: bool, place: Place) -> None:
 def _arguments(cls: type, arguments: Iterable[str], place: Place) -> frozenset[str]:
     """Return the arguments that have a default. Refuse a constructor that doesn't take all of them by name."""
     try:
-        signature = inspect.signature(cls)
+        signature = inspect_signature(cls)
     except ValueError:  # the constructor has no signature to inspect, so errors only appear when decoding
         return frozenset()
     try:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, ForwardRef, Literal, NewType, TypeVar, Union, get_args, get_origin
 
+from rowlock.model.introspection import is_type_alias
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.class_layouts import layout_of, reader_of
 from rowlock.model.payload.class_shape import ClassShape
@@ -74,6 +75,8 @@ class Compiler:
             return self.shape(tp, place)
         except RecursionError:
             raise place.error("the type is infinitely recursive. Flatten it.") from None
+        except NameError as exc:  # from a type alias that no annotation names, as in `Signal[Alias]`
+            raise place.undefined(exc) from exc
 
     def shape(self, tp: Any, place: Place, module: str = "") -> Shape:
         """Return the codec of an annotation. `module` is the enclosing class's module, or "" outside a class."""
@@ -230,9 +233,9 @@ def _unwrapped(tp: Any, origin: Any) -> Any:
         return get_args(tp)[0]
     if isinstance(tp, NewType):
         return tp.__supertype__
-    if type(tp).__name__ == "TypeAliasType":
+    if is_type_alias(tp):
         return tp.__value__
-    if type(origin).__name__ == "TypeAliasType":
+    if is_type_alias(origin):
         return origin.__value__[get_args(tp)]
     return tp
 

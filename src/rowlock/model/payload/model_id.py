@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, get_args, get_type_hints
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, get_args
 from uuid import UUID
 
 from rowlock.errors import DeclarationError
+from rowlock.model.introspection import evaluate_field
 
 KEY_TYPES: tuple[type, ...] = (int, str, UUID)
 _HIDDEN = "**********"
 _SECRETS = {("pydantic.types", "SecretStr"), ("pydantic.types", "SecretBytes"), ("pydantic.types", "Secret")}
+_being_read: ContextVar[tuple[type, ...]] = ContextVar("rowlock_models_being_read", default=())
+"""The classes whose `id` is being read. That evaluates their annotations, which can have an `Id` of the same class."""
 
 
 class Secret:
@@ -179,12 +183,19 @@ def why_forbidden(cls: type) -> str | None:
 
 
 def _annotated_key(model: type) -> type | None:
-    if not any("id" in vars(base).get("__annotations__", ()) for base in model.__mro__):
+    """Return the key type in the annotation of a class's `id`, if any. Raises `ValueError` if it can't be read."""
+    if model in _being_read.get():
         return None
+    token = _being_read.set((*_being_read.get(), model))
     try:
-        hint: Any = get_type_hints(model).get("id")
-    except Exception:  # noqa: BLE001  # another annotation of the user's class can't be resolved
-        return None
+        hint = evaluate_field(model, "id", include_extras=False)
+    except Exception as exc:
+        raise ValueError(
+            f"The annotation of {model.__qualname__}.id can't be resolved ({exc}). Import its type outside of "
+            f"TYPE_CHECKING, or add the key type, as in Id[{model.__name__}, int]."
+        ) from exc
+    finally:
+        _being_read.reset(token)
     if hint not in KEY_TYPES and len(get_args(hint)) == 1:  # Mapped[UUID] of a class that is mapped later
         hint = get_args(hint)[0]
     return hint if hint in KEY_TYPES else None

@@ -14,13 +14,14 @@ from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, cast, get_args, get_type_hints
+from typing import Any, NamedTuple, NoReturn, cast, get_args
 
 import msgspec
 from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, VarTupleType, type_info
 
 from rowlock.errors import SettingsError
 from rowlock.model.durations import parsed, show, whole_ms
+from rowlock.model.introspection import evaluate_field
 from rowlock.model.settings.url import Url
 from rowlock.model.validation import check_text, did_you_mean
 
@@ -88,7 +89,7 @@ def read(node: Node, hint: Any) -> Any:
 @cache
 def fields_of(section: type[msgspec.Struct]) -> dict[str, Any]:
     """Return the type of each setting in a section. `X | None` becomes `X`, because users can't set None."""
-    hints = get_type_hints(section, include_extras=True)
+    hints = {name: evaluate_field(section, name) for name in section.__struct_fields__}
     return {name: get_args(hint)[0] if type(None) in get_args(hint) else hint for name, hint in hints.items()}
 
 

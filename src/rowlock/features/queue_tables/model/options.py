@@ -13,6 +13,7 @@ from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.values import ColumnValue, value_of
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import Duration
+from rowlock.model.introspection import annotations_of
 from rowlock.model.validation import Options, shown
 
 POLL_MAX = timedelta(seconds=60)
@@ -57,7 +58,7 @@ class SubscribeOptions(TypedDict, total=False):
     """The configured database that has the table. The default is the `JobGroup`'s."""
 
 
-OPTIONS = frozenset({*SubscribeOptions.__annotations__, "batch_size"})
+OPTIONS = frozenset({*annotations_of(SubscribeOptions), "batch_size"})
 
 
 def read_group(options: Options, table: QueueTable) -> object | None:

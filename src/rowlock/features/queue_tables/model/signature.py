@@ -9,6 +9,7 @@ from typing import Any, get_args, get_origin
 
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
+from rowlock.model.introspection import inspect_signature
 from rowlock.model.signature import (
     is_outcome_type,
     members_of,
@@ -53,7 +54,7 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
     Raises `DeclarationError`.
     """
     function = require_function(handler, job=job)
-    signature = inspect.signature(function)
+    signature = inspect_signature(function)
     inputs: dict[str, Any] = {}
     contexts: list[str] = []
     for name, parameter in signature.parameters.items():
@@ -76,7 +77,10 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
         raise DeclarationError(
             f"{job}: parameters {' and '.join(map(repr, contexts))} are both a Context. Remove one of them."
         )
-    returned = resolve_annotation(function, "return", signature.return_annotation, names, job=job)
+    try:
+        returned = resolve_annotation(function, "return", signature.return_annotation, names, job=job)
+    except DeclarationError:  # the type is imported only for type checkers
+        returned = None
     _require_outcome(returned, job=job, many=many)
     input_name = next(iter(inputs), None)
     return Signature(

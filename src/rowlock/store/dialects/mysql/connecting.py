@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import importlib.util
-import inspect
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -20,6 +19,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.model.introspection import inspect_signature
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 from rowlock.store.driver import sockets
@@ -79,7 +79,7 @@ def _has_asyncmy() -> bool:
     """Return whether asyncmy 0.3 or newer is installed. Older ones fail MySQL's default login over TLS."""
     if importlib.util.find_spec("asyncmy") is None:
         return False
-    return "allow_public_key_retrieval" in inspect.signature(importlib.import_module("asyncmy").connect).parameters
+    return "allow_public_key_retrieval" in inspect_signature(importlib.import_module("asyncmy").connect).parameters
 
 
 def _connect_pymysql(tls: Tls, _dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> Any:
