@@ -20,16 +20,20 @@ _SHOW = "SHOW SESSION VARIABLES LIKE 'innodb_snapshot_isolation'"
 
 @contextmanager
 def as_chosen(request: pytest.FixtureRequest, database: Database) -> Iterator[None]:
-    """Apply `--snapshot-isolation` to a test's database. Without that option, turn it on for the races."""
-    value = request.config.getoption("snapshot_isolation")
-    if value is None and request.path.parent.name == "races":
-        value = "on"
+    """Apply `--snapshot-isolation` to a test's database. Without that option, turn it on only for the races."""
+    default = "on" if request.path.parent.name == "races" else "off"
+    value = request.config.getoption("snapshot_isolation") or default
     with pytest.MonkeyPatch.context() as patch:
-        if value and database.dialect == "mariadb" and database.server.run(_SHOW):  # older servers don't have it
+        if database.dialect == "mariadb" and _server_differs(database, value):
             url = database.parsed.update_query_dict({"init_command": f"SET innodb_snapshot_isolation = {value}"})
             patch.setattr(database, "parsed", url)
             patch.setattr(database, "url", plain(url))
         yield
+
+
+def _server_differs(database: Database, value: str) -> bool:
+    """Return whether the server has another value. An older server has none."""
+    return any(own != value.upper() for _, own in database.server.run(_SHOW))
 
 
 def is_on(engine: sa.Engine) -> bool:
