@@ -64,7 +64,7 @@ def pay(session: Session) -> Order:
 @app.job(name="shop.forward", max_attempts=50, timeout=20, backoff=Backoff(base=1, cap=600), transactional=True)
 def forward(ctx: Context, event: OrderPaid) -> None:
     """The worker's part. What `post` raises is a failed attempt, and the message is sent again later."""
-    receipt = post({"event": "paid", "order": event.order}, key=f"shop-{ctx.id}")
+    receipt = post({"event": "paid", "order": event.order}, key=f"order:{event.order}:paid")
     ctx.session.add(Delivery(record=ctx.id, receipt=receipt))
 
 

@@ -82,6 +82,6 @@ def test_a_lost_answer_is_asked_for_again_and_kept_once(case: TestApp, hook: Hoo
     case.advance(seconds=1)
     assert case.drain() == 1
     assert receipts(case) == ["thank you"]
-    assert hook.keys == ["shop-1", "shop-1"]
+    assert hook.keys == ["order:1:paid", "order:1:paid"]
     case.advance(days=1)
     assert case.drain() == 0

@@ -471,6 +471,19 @@ def test_a_task_knows_its_job_but_cant_take_steps(shop: Shop, how):
 
 
 @on_sqlite
+def test_a_task_has_no_idempotency_key_because_its_retry_is_a_new_job(shop: Shop):
+    # contract: R7
+    @shop.task()
+    def charge():
+        return current_context().idempotency_key
+
+    with TestApp(shop.app, allow_failures=True) as t:
+        charge.delay()
+        t.drain()
+        assert [job.error_class for job in shop.jobs()] == ["rowlock.errors.NotShared"]
+
+
+@on_sqlite
 @pytest.mark.parametrize("url", ["memory://", "redis://127.0.0.1:1"], ids=["up", "down"])
 def test_events_go_to_their_broker_and_never_fail_a_task(shop: Shop, app_factory, caplog, url):
     # contract: Y12

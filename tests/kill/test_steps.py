@@ -227,3 +227,31 @@ def test_the_point_of_no_return_outlasts_a_kill_and_an_early_return(
     jobs.replay(id)
     wait_until(lambda: jobs.get(id).state == "succeeded", what=kit.story)
     assert kit.effects("refund") == []
+
+
+@pytest.mark.parametrize("executor", ["process", "thread"])
+def test_a_step_that_a_kill_repeats_has_the_same_idempotency_key(
+    kill_kit: Callable[..., KillKit], dialect: str, executor: str
+) -> None:
+    # contract: R7
+    kit = kill_kit(
+        f"""
+        def charge(ctx):
+            note(ctx.idempotency_key)
+            hold("charging", ctx)
+
+        @jobs.job(name="order", max_attempts=2, timeout=30, keep_result="1h", executor={executor!r})
+        def order(ctx: Context) -> str:
+            ctx.step("charge", charge, ctx)
+            return ctx.idempotency_key
+        """,
+        beside=True,
+        job={"poll_ms": 20},
+    )
+    id = kit.module.order.enqueue().id
+    worker = kit.start()
+    kit.wait_for("charging")
+    kill(kit, worker)
+    kit.release("charging")
+    kit.start()
+    assert len(kit.effects(kit.module.order.wait_result(id, timeout=60))) == 2

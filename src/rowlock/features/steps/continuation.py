@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import sql
-from rowlock.features.steps.rows import PUBLISHED, StepStatus
+from rowlock.features.steps.rows import PUBLISHED, START, StepStatus
 from rowlock.model.batched import batched
 from rowlock.model.job import Job
 from rowlock.store import schema
@@ -89,7 +89,8 @@ def _carry_compensations(conn: Connection, id: int) -> None:
 def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     """Delete the steps and signals of these replayed jobs. Those that had any begin their next run now."""
     these = f"id {db.dialect.in_ids(ids)}"
-    has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these})"
+    # The note that a step has started doesn't count. A crash can lose it, so the idempotency key would depend on luck.
+    has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these} AND kind <> '{START}')"
     begun = f"SELECT id FROM rowlock_job WHERE {these} AND (compensation IS NOT NULL OR {has_steps})"
     transitions.START_OVER.apply(conn, db, [row.id for row in fetch(conn, uncached(begun))])
     sql.delete_of(conn, db, ids)
