@@ -64,9 +64,10 @@ def refund(ctx: Context, payment: str) -> None:
 
 @app.job(name="orders.fulfil", keep_result="30d")
 def fulfil(ctx: Context, order: int, cents: int, cool_off: str = "14d") -> str:
+    ctx.cancel_after("30d")
     # The refund voids this key. So it can't be the order's number, or a second try couldn't pay.
     payment = ctx.idempotency_key
-    # This runs after a cancel, a refusal, or three days without an answer.
+    # This runs after a cancel, a refusal, three days without an answer, or the deadline.
     ctx.add_compensation("refund", refund.prepare(payment))
     ctx.step("charge", pay, cents, payment)
     ctx.transaction("book", book, ctx, payment, cents)

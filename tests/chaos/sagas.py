@@ -1,6 +1,6 @@
 """Sagas, and the operator who looks after them. Their events in the effects log are the *ledger*.
 
-A saga's `script` is a list of actions. All but the last eight add a compensation with their name, and then take a step.
+A saga's `script` is a list of actions. All but the last eleven add a compensation with their name, and take a step.
 
 do NAME       have an effect                      hold NAME     have it a while after the handler was told to stop
 flaky NAME    its compensation needs four tries   dying NAME    its compensation is dead until the operator fixes it
@@ -10,6 +10,8 @@ drop NAME     drop that compensation              continue      continue as new,
 sleep         sleep until a cancel                signal        wait until the operator has changed the code
 dead          raise Dead                          bug           raise KeyError until the operator fixes it
 point         the point of no return              linger        ask for a cancel, and take a while
+deadline      call `cancel_after`                 doze          sleep until the deadline
+overrun       take a step that lasts beyond the deadline
 
 A child's item is its parent's, a slash and a number. Each job of a family has a key that begins with the root's item.
 """
@@ -31,6 +33,7 @@ import sqlalchemy as sa
 
 from chaos.config import WEEK, Config
 from chaos.handlers import PlannedBug, PlannedFailure, Script, log
+from chaos.rules.sagas import SAGA_DEADLINE
 from chaos.snapshot import seconds
 from rowlock import App, Call, Context, Dead, RowlockError, Signal
 
@@ -58,8 +61,14 @@ PLANS: dict[str, Script] = {
     "deployed": ("do a", "renamed b", "signal", "do c"),
     "edited": ("do a", "renamed b", "signal", "do c"),
     "edited child": ("do a", "children b edited"),
+    "late": ("do a", "deadline", "continue", "do b", "doze"),
+    "late step": ("do a", "deadline", "overrun", "do b"),
+    "late bug": ("do a", "deadline", "bug", "doze"),
+    "late child": ("do a", "children b late"),
+    "late parent": ("do a", "deadline", "children b late"),
+    "late parcel": ("do a", "deadline", "point", "overrun"),
 }
-WITH_ONE_ATTEMPT = {"failing", "bug", "timeout", "returning", "stranded"}
+WITH_ONE_ATTEMPT = {"failing", "bug", "timeout", "returning", "stranded", "late bug"}
 LINGER = 2.0
 """The seconds between the stop of a handler and the effect of `hold`. A compensation that doesn't wait comes first."""
 ROLLOUT = 6.0
@@ -168,7 +177,15 @@ class _Attempt:
         self.note("returned")
 
     def _pause_or_end(self, action: str) -> Iterator[tuple[Any, ...]]:
-        if action == "sleep":
+        pause = asyncio.sleep if "async" in self.ctx.job else time.sleep
+        if action == "deadline":
+            self.note("deadline")
+            yield "cancel_after", SAGA_DEADLINE
+        elif action == "doze":
+            yield "sleep", "doze", "30d"
+        elif action == "overrun":
+            yield "step", "overrun", pause, SAGA_DEADLINE + 0.5
+        elif action == "sleep":
             self.ask_for_cancel()
             yield "sleep", "sleep", "30d"
         elif action == "signal":
@@ -179,8 +196,7 @@ class _Attempt:
             self.note("passed")
         elif action == "linger":
             self.ask_for_cancel()
-            is_async = "async" in self.ctx.job
-            yield "step", "linger", asyncio.sleep if is_async else time.sleep, 0.5  # one round of the operator
+            yield "step", "linger", pause, 0.5  # one round of the operator
         elif action == "dead":
             self.note("gave_up")
             raise Dead("a planned rejection")
@@ -276,7 +292,7 @@ class Operator:
         kind = random.choices(["thread", "async", "process"], [4, 4, 1])[0]
         if plan == "timeout":
             self._flag(item, "times out").touch()
-        if plan in {"bug", "dying", "edited", "stranded"} and random.random() < 0.4:
+        if plan in {"bug", "dying", "edited", "stranded", "late bug"} and random.random() < 0.4:
             self._left_dead.add(item)
         elif plan != "deployed" and random.random() < 0.15:  # at whichever step it is then
             self._flag(item, "cancel").touch()

@@ -15,7 +15,7 @@ from chaos.tables import ROW_TABLES
 
 COLUMNS = {
     "rowlock_job": "id job payload key queue priority state attempt max_attempts claimed_by "
-    "run_at expires_at created_at claimed_at finished_at",
+    "run_at expires_at created_at claimed_at finished_at error_category",
     "rowlock_attempt": "job_id attempt token worker outcome error_class started_at ended_at",
     "rowlock_result": "job_id value expires_at",
     "rowlock_step": "job_id name until saved_at",

@@ -114,7 +114,7 @@ async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: 
     record = await app.jobs.aget(hold.id)
     assert record == app.jobs.get(hold.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
     names = set(type(record).__slots__)
-    more = {"error_location", "waits_for", "progress", "result_expires_at", "timeout"}
+    more = {"error_location", "waits_for", "progress", "result_expires_at", "timeout", "cancel_at"}
     hidden = {"payload", "token", "handed_back", "wait_key", "hold", "suspicion", "checkpoint_at", "nonce"}
     assert names == set(row._fields) - hidden - {"timeout_ms"} | more
     assert record.timeout.total_seconds() * 1000 == row.timeout_ms

@@ -65,7 +65,7 @@ from rowlock.store.jobs.transitions import Transition
 from rowlock.store.types import JobVersion, LeaseRef, Source, VersionSet
 from support.databases import Database
 from support.jobtable import FINGERPRINT, NOON, JobTable
-from support.model import BACKOFF_CAP_MS, BACKOFF_MS, MS, Model, Record
+from support.model import BACKOFF_CAP_MS, BACKOFF_MS, DEADLINE, MS, Model, Record
 from support.races import Blocker
 
 pytestmark = pytest.mark.sql("postgresql")
@@ -75,7 +75,7 @@ PROGRAM = {JobVersion(job, FINGERPRINT): Known((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)
 COLUMNS = (
     *("id", "job", "key", "priority", "run_at", "max_attempts", "state", "attempt", "handed_back", "lease_expires_at"),
-    *("token", "error_category", "finished_at", "suspicion", "compensation", "hold", "expires_at"),
+    *("token", "error_category", "finished_at", "suspicion", "compensation", "hold", "expires_at", "checkpoint_at"),
 )
 
 KINDS = (
@@ -107,6 +107,8 @@ CHANGES: dict[str, Callable[..., object]] = {
     "drop_compensation": applying(transitions.SAVE_COMPENSATIONS, compensation=None),
     "pass_point": applying(transitions.PASS_POINT),
     "continue_as_new": applying(transitions.CONTINUE_AS_NEW),
+    "set_deadline": applying(transitions.SET_DEADLINE, expires_at=NOON + timedelta(microseconds=DEADLINE)),
+    "postpone_deadline": applying(transitions.POSTPONE_DEADLINE, expires_at=NOON + timedelta(microseconds=DEADLINE)),
     "wake": applying(transitions.WAKE),
     "finish_compensating": lambda conn, db, id_: compensating.advance(conn, db, id_, Replay(db, PROGRAM)),
     "halt": lambda conn, db, id_: compensating.halt(conn, db, id_, "its refund is dead"),
@@ -461,6 +463,7 @@ def _record(row: Any) -> Record:
         row.compensation,
         row.hold,
         _since(row.expires_at),
+        row.checkpoint_at is not None,
     )
 
 
@@ -554,6 +557,8 @@ def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contra
         (("pending", None, None), {"wait_key": "held"}),
         (("pending", None, None), {"run_at": None}),
         (("pending", "outstanding", None), {"expires_at": LATER}),
+        (("pending", "past_point", None), {"expires_at": LATER, "checkpoint_at": NOON}),
+        (("pending", "running", "compensation"), {"expires_at": LATER, "checkpoint_at": NOON}),
         (("running", None, None), {"lease_expires_at": None}),
         *(((state, None, None), {"finished_at": NOON if state in ACTIVE else None}) for state in states),
     ]:
@@ -575,9 +580,14 @@ def with_every_row(jobs: JobTable, engine: sa.Engine, most: int = 3) -> Machine:
             "suspicion": 1,
             "claimed_by": "tester:1",
             "created_at": NOON,
+            "claimed_at": NOON,
         }
         own["error_category"] = "unknown_job" if state == "blocked" else category
-        rows.append(shared | row_of(*each) | own | {"expires_at": None if compensation or n % 2 else LATER})
+        has_expiry = compensation is None and n % 2 == 0
+        has_deadline = compensation in (None, "outstanding", "dropped") and n % 2 == 1
+        own["expires_at"] = LATER if has_expiry or has_deadline else None
+        own["checkpoint_at"] = NOON if has_deadline else None
+        rows.append(shared | row_of(*each) | own)
     machine.model.asked = set(jobs.add_rows(rows)[1::2])
     jobs.db.run(jobs.db.dialect.note_cancels, sorted(machine.model.asked), None)
     machine.model.records = {row.id: _record(row) for row in jobs.rows()}

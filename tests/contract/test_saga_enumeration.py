@@ -1,4 +1,4 @@
-"""Every event, and every pair of events, at every place of five sagas (U5, U12, U19 to U25).
+"""Every event, and every pair of events, at every place of five sagas (U5, U12, U19 to U26).
 
 An order runs once, and notes the places that it passes. It then runs again for each event at each of them, and those
 runs note the places for a second event. Only the order's own ledger says what was paid and shipped.
@@ -34,8 +34,8 @@ pytestmark = [only_logic, pytest.mark.filterwarnings("ignore:Job .* outside of a
 approval = Signal[None]("approval")
 PARTS = {"readme": 5, "awaiting": 5, "nested": 16, "parallel": 10, "grouped": 10}
 """The sagas, and how many test cases share the pairs of each."""
-AT_REST = ["cancel", "cancel by key", "enqueue", "replay"]
-IN_HANDLER = ["unseen cancel", "cancel by key", "enqueue", "replay", "crash", "bug", "shutdown", "timeout"]
+AT_REST = ["cancel", "cancel by key", "enqueue", "replay", "deadline"]
+IN_HANDLER = ["unseen cancel", "cancel by key", "enqueue", "replay", "crash", "bug", "shutdown", "timeout", "deadline"]
 IN_CHARGE = [*IN_HANDLER, "client timeout"]
 TRIES = 12
 Place = tuple[str, int]
@@ -69,7 +69,13 @@ class Order:
     has_shipped_unpaid: bool = False
     at_point: set[int] = field(default_factory=set)
     forbidden: set[int] = field(default_factory=set)
-    """The jobs that were cancelled between their charge and their point of no return."""
+    """The jobs that were cancelled between their charge and their point of no return, or were late before it."""
+    is_late: bool = False
+    """Whether its deadline has passed while it didn't wait for a person."""
+
+    @property
+    def has_deadline(self) -> bool:
+        return any(event == "deadline" for _, event in self.plan)
 
     @property
     def paid(self) -> set[int]:
@@ -121,6 +127,15 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
         await ctx.astep(what, aact)
         await aat(key, f"after {what}")
 
+    def set_deadline(ctx: Context, key: str) -> None:
+        if world.orders[key].has_deadline:
+            ctx.cancel_after("30d")
+
+    async def astart(ctx: Context, key: str) -> None:
+        if world.orders[key].has_deadline:
+            await ctx.acancel_after("30d")
+        await aat(key, "start")
+
     def pay(ctx: Context, key: str, id: int) -> None:
         at(key, "start")
         ctx.add_compensation("refund", refund.prepare(key, id))
@@ -163,12 +178,13 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
 
     @job
     def readme(ctx: Context, key: str) -> None:
+        set_deadline(ctx, key)
         pay(ctx, key, ctx.id)
         ship(ctx, key)
 
     @job
     async def awaiting(ctx: Context, key: str) -> None:
-        await aat(key, "start")
+        await astart(ctx, key)
         await apay(ctx, key)
         await aship(ctx, key)
 
@@ -176,6 +192,7 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
 
     @job
     def nested(ctx: Context, key: str) -> None:
+        set_deadline(ctx, key)
         at(key, "start")
         ctx.add_compensation("refund", refund.prepare(key, ctx.id))
         at(key, "before the child")
@@ -189,13 +206,13 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
 
     @job
     async def parallel(ctx: Context, key: str) -> None:
-        await aat(key, "start")
+        await astart(ctx, key)
         await asyncio.gather(apay(ctx, key), areserve(ctx, key))
         await aship(ctx, key)
 
     @job
     async def grouped(ctx: Context, key: str) -> None:
-        await aat(key, "start")
+        await astart(ctx, key)
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(apay(ctx, key))
@@ -277,8 +294,23 @@ class World:
             return self.jobs.cancel(job=self.saga.name, key=order.key).count > 0
         return not is_refused(self.jobs.cancel, order.ids[-1])
 
+    def pass_deadline(self, order: Order) -> None:
+        """Let the order's deadline pass, if it has one now. The clock can't do that, because all orders share it."""
+        id = order.ids[-1]
+        passed = "expires_at = '2001-01-01 00:00:00.000000'"
+        self.shop.execute(f"UPDATE rowlock_job SET {passed} WHERE id = {id} AND expires_at IS NOT NULL")
+        job, *children = map(self.jobs.get, [id, *order.children])
+        has_stopped_child = any((each.state, each.compensation) == ("dead", "outstanding") for each in children)
+        if job.cancel_at is None or job.state == "dead" or has_stopped_child or id in order.shipped:
+            return
+        order.is_late = True
+        if len(order.plan) == 1:  # another event can stop the job, whose replay then starts the deadline anew
+            order.forbidden.add(id)
+
     def apply(self, order: Order, event: str, attempt: Any = None) -> None:
-        if event in {*AT_REST, "unseen cancel"}:
+        if event == "deadline":
+            self.pass_deadline(order)
+        elif event in {*AT_REST, "unseen cancel"}:
             self.request(order, event)
             if attempt and event == "cancel by key":
                 _poll_cancel(attempt)
@@ -346,7 +378,8 @@ class World:
             if not order.has_missed:
                 self.endings[ending] += 1
 
-        # A person replays each order's latest job, as `explain` advises. Only a cancel may leave an order unshipped.
+        # A person replays each order's latest job, as `explain` advises.
+        # Only a cancel or a missed deadline may leave an order unshipped.
         for _ in range(2):  # after a crash, it takes a replay to find out that force is needed
             dead = {job.id for job in self.jobs.list(state="dead", limit=1000).items}
             for order in stopped:
@@ -361,13 +394,13 @@ class World:
             assert order.reserved <= order.shipped == order.paid, order
             assert not order.shipped & order.forbidden, order
             assert not order.has_shipped_unpaid, order
-            if not any("cancel" in event for _, event in order.plan):
+            if not order.is_late and not any("cancel" in event for _, event in order.plan):
                 assert (len(order.shipped), order.refunded) == (1, set()), order
         assert self.shop.count("rowlock_job WHERE state IN ('pending', 'running')") == 0
 
 
 @pytest.mark.parametrize("saga", PARTS)
-def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U5, U12, U20, U21, U25
+def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U5, U12, U20, U21, U25, U26
     world = World(shop, saga, depth=1)
     world.run(world.run([()]))
     assert set(world.endings) == {"shipped", "undone", "stopped"}
@@ -376,7 +409,9 @@ def test_no_event_loses_money(shop: Shop, saga: str) -> None:  # contract: U5, U
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("saga", "part"), [(saga, part) for saga, parts in PARTS.items() for part in range(parts)])
-def test_no_pair_of_events_loses_money(shop: Shop, saga: str, part: int) -> None:  # contract: U5, U12, U20, U21, U25
+def test_no_pair_of_events_loses_money(
+    shop: Shop, saga: str, part: int
+) -> None:  # contract: U5, U12, U20, U21, U25, U26
     world = World(shop, saga, depth=2)
     # By a checksum, because each case finds the places anew, and parallel steps pass them in any order.
     plans = [plan for plan in world.run([()]) if zlib.crc32(repr(plan).encode()) % PARTS[saga] == part]

@@ -238,7 +238,8 @@ def test_a_step_that_a_kill_repeats_has_the_same_idempotency_key(
         f"""
         def charge(ctx):
             note(ctx.idempotency_key)
-            hold("charging", ctx)
+            if ctx.attempt == 1:
+                hold("charging", ctx)
 
         @jobs.job(name="order", max_attempts=2, timeout=30, keep_result="1h", executor={executor!r})
         def order(ctx: Context) -> str:
@@ -252,6 +253,34 @@ def test_a_step_that_a_kill_repeats_has_the_same_idempotency_key(
     worker = kit.start()
     kit.wait_for("charging")
     kill(kit, worker)
-    kit.release("charging")
     kit.start()
     assert len(kit.effects(kit.module.order.wait_result(id, timeout=60))) == 2
+
+
+@pytest.mark.parametrize("executor", ["process", "thread"])
+def test_a_deadline_outlasts_a_kill(kill_kit: Callable[..., KillKit], dialect: str, executor: str) -> None:
+    # contract: U26
+    kit = kill_kit(
+        f"""
+        @jobs.job(name="refund", max_attempts=3, timeout=30)
+        def refund() -> None:
+            note("refund")
+
+        @jobs.job(name="order", max_attempts=2, timeout=30, executor={executor!r})
+        def order(ctx: Context) -> None:
+            ctx.add_compensation("refund", refund.prepare())
+            if ctx.attempt == 1:
+                ctx.cancel_after(1)
+                hold("timed", ctx)
+            ctx.sleep("production", "90d")
+        """,
+        beside=True,
+        job={"poll_ms": 20},
+    )
+    jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
+    worker = kit.start()
+    kit.wait_for("timed")
+    kill(kit, worker)
+    kit.start()
+    wait_until(lambda: jobs.get(id).state == "cancelled", what=kit.story)
+    assert (jobs.get(id).error_category, len(kit.effects("refund"))) == ("missed_deadline", 1)

@@ -15,6 +15,7 @@ from rowlock.features.steps.waking import wake
 from rowlock.model.settlement import Phase, State
 from rowlock.store import schema
 from rowlock.store.admin.records import Filter, list_
+from rowlock.store.jobs.sagas import held_up_by_descendant
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure
@@ -29,6 +30,7 @@ QUERIES: dict[str, Callable[[sa.Connection, Any], object]] = {
     "step": lambda conn, db: list_(conn, db, Filter(State.PENDING, values={"step": "rare"}), limit=50, after=None),
     "scheduled": lambda conn, db: list_(conn, db, Filter(State.PENDING, Phase.SCHEDULED), limit=50, after=None),
     "stuck": lambda conn, db: list(stuck_waits(conn, db)),
+    "held up": lambda conn, db: held_up_by_descendant(conn, db, range(1, 201)),
     "wake": wake,
 }
 

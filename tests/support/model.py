@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 MS = 1_000
 BACKOFF_MS, BACKOFF_CAP_MS = 700, 2_000
+DEADLINE = 2_000 * MS
 FREE_HAND_BACKS = 9
 CURABLE = ("unknown_job", "schema_mismatch", "invalid_policy")
 SAGA = ("outstanding", "past_point", "running")
@@ -35,6 +36,12 @@ class Record:
     compensation: str | None = None
     hold: str | None = None
     expires: int | None = None
+    has_steps: bool = False
+    """If so, `expires` is a workflow's deadline."""
+
+    @property
+    def deadline(self) -> int | None:
+        return self.expires if self.has_steps else None
 
 
 @dataclass
@@ -144,7 +151,7 @@ class Model:
             self.asked.discard(id_)
 
     def _compensate(self, record: Record, category: str | None) -> None:
-        record.compensation, record.attempt = "running", 0
+        record.compensation, record.attempt, record.expires = "running", 0, None
         self._wait(record, None, category, "compensation")
 
     def _end(self, record: Record, kind: str, wait_ms: int) -> None:
@@ -244,14 +251,18 @@ class Model:
         can_expire = {id_: each for id_, each in self.records.items() if each.expires is not None}
         ids = {id_ for id_, each in can_expire.items() if each.state == "pending" and each.expires <= self.now}
         for id_ in ids - self.locked:
-            self._leave(self.records[id_], "cancelled", "expired")
-        return ids - self.locked
+            record = self.records[id_]
+            if record.compensation == "outstanding":
+                self._compensate(record, "missed_deadline")
+            else:
+                self._leave(record, "cancelled", "missed_deadline" if record.has_steps else "expired")
+        return {id_ for id_ in ids if self.records[id_].state == "cancelled"}
 
     # --- what features do to a job that they have locked -------------------------------------------------------------
 
     def add_compensation(self, record: Record, value: str | None = "outstanding") -> None:
         if record.state == "running" and record.compensation in (None, "outstanding"):
-            record.compensation, record.expires = value, None
+            record.compensation, record.expires = value, None if value == "past_point" else record.deadline
 
     def drop_compensation(self, record: Record) -> None:
         self.add_compensation(record, None)
@@ -259,10 +270,18 @@ class Model:
     def pass_point(self, record: Record) -> None:
         self.add_compensation(record, "past_point")
 
+    def set_deadline(self, record: Record) -> None:
+        if record.state == "running" and record.compensation in (None, "outstanding"):
+            record.expires, record.has_steps = min(record.deadline or DEADLINE, DEADLINE), True
+
+    def postpone_deadline(self, record: Record) -> None:
+        if record.state == "pending" and record.deadline is not None:
+            record.expires = DEADLINE
+
     def continue_as_new(self, record: Record) -> None:
         if record.state == "pending" and record.compensation != "running":
             record.attempt, record.handed_back, record.is_suspect = 0, 0, False
-            record.expires = record.category = None
+            record.expires, record.category = record.deadline, None
             record.compensation = None if record.compensation == "past_point" else record.compensation
 
     def wake(self, record: Record) -> None:
@@ -272,8 +291,9 @@ class Model:
 
     def finish_compensating(self, record: Record) -> None:
         if record.hold == "compensation":
-            record.compensation = "done"
-            self._leave(record, "cancelled" if record.category == "cancelled" else "dead", record.category)
+            record.compensation, record.has_steps = "done", True
+            is_cancelled = record.category in ("cancelled", "missed_deadline")
+            self._leave(record, "cancelled" if is_cancelled else "dead", record.category)
 
     def halt(self, record: Record) -> None:
         if record.hold == "compensation":
@@ -377,6 +397,8 @@ class Model:
         record.attempt, record.handed_back, record.finished = attempt, handed_back, None
         record.is_suspect = record.is_suspect and attempt > 0
         self._wait(record, max(self.now, record.due) if record.state == "cancelled" else self.now, category)
+        if record.deadline is not None:
+            record.expires, record.due = None, self.now
         self.asked.discard(id_)
         return "done"
 

@@ -201,7 +201,7 @@ class Evidence:
             self.log("said", 10, item="chat", value=value, job_id=600)
 
     def _sagas(self) -> None:
-        """One succeeds, one is cancelled with its child, and one is dead after a deploy."""
+        """One succeeds, one is cancelled with its child, one misses its deadline, and one is dead after a deploy."""
         self.saga("done", "succeeded", "do a")
         self.note("done", 10, "added a", "step a", "returned")
         self.saga("trip", "cancelled", "do a", "do b", "drop b", "children c short")
@@ -214,6 +214,10 @@ class Evidence:
         self.note("trip/0", 106, "step b", token="frozen")
         claim = {"job_id": self.rows["trip/0"]["id"], "attempt": 1, "token": "frozen", "worker": "host:9-abc"}
         self.insert("rowlock_attempt", **claim, outcome="lost", error_class=None, started_at=99, ended_at=102)
+        self.saga("overdue", "cancelled", "do a", "deadline", "overrun", "do b")
+        self.rows["overdue"].update(error_category="missed_deadline")
+        self.note("overdue", 10, "added a", "step a", "deadline")
+        self.note("overdue", 15, "undoing a", "undone a")
         self.saga("renamed", "dead", "renamed a", "signal")
         self.note("renamed", 10, "attempt", "added a", "step a", "waits", code="0")
         self.note("renamed", 12, "attempt", code="1")
@@ -223,7 +227,7 @@ class Evidence:
     def saga(self, item: str, state: str, *script: str) -> None:
         payload = json.dumps({"item": item, "script": script})
         self.rows[item] = row = {"id": 700 + len(self.rows), "job": "steps.saga.thread", "payload": payload}
-        row.update(state=state, max_attempts=100, created_at=9, finished_at=105)
+        row.update(state=state, max_attempts=100, created_at=9, finished_at=105, error_category=None)
         self.tables["rowlock_job"].insert(0, row)
 
     def note(self, item: str, start: float, *events: str, token: str = "valid", **fields: Any) -> None:
@@ -520,6 +524,11 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "late_steps: a child is still compensating": lambda e: e.event("saga_undone", "trip/0 a").update(at=105),
     "late_steps: another attempt lost the lease": lambda e: e.note("trip/0", 106, "step b"),
     "late_steps: the attempt was only cancelled": lambda e: e.attempt_of("trip/0").update(outcome="cancelled"),
+    "saga_deadlines: too early": lambda e: e.note("overdue", 11, "cancel", "undoing a"),
+    "saga_deadlines: a bug refunds": lambda e: e.halt("overdue", "PlannedBug"),
+    "saga_deadlines: a replay keeps it": lambda e: (e.halt("overdue", "PlannedBug"), e.note("overdue", 14, "replay")),
+    "saga_deadlines: a step begins after it": lambda e: e.note("overdue", 14, "step b"),
+    "saga_reasons: a missed deadline waits": lambda e: e.halt("trip", "", "missed_deadline"),
     "renamed_steps: it runs again": lambda e: e.note("renamed", 12.5, "step a"),
     "schedules: twice": lambda e: e.duplicate("all20"),
     "schedules: a gap": lambda e: e.delete("all20"),

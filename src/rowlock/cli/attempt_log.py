@@ -26,6 +26,7 @@ _ENDS = {
     "timed_out": "timed out",
     "blocked": "was blocked",
     "cancelled": "was cancelled",
+    "missed_deadline": "missed the workflow's deadline",
     "interrupted": "was interrupted",
     "exhausted": "was the last, and never ended",
 }

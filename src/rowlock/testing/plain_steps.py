@@ -26,7 +26,7 @@ class PlainSteps:
     atransaction = astep
 
     def take(self, name: str, request: Request) -> Any:
-        """Skip a sleep or a compensation, and take the new branch of a patch. Raises `KitError` for other waits."""
+        """Skip a sleep, compensation or deadline, and take a patch's new branch. Raises `KitError` for other waits."""
         if isinstance(request, SignalWait | ChildrenWait):
             raise KitError(
                 f"Step {name!r} waits for a signal or for children, which needs a database. Enqueue the job in a "

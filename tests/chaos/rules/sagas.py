@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from chaos.history import History, Row, group, pid_of
 from chaos.rules.base import Cases, Span, case, label, rule
 
+SAGA_DEADLINE = 3.0
+"""The seconds that a saga passes to `cancel_after`."""
 ABANDONED_AFTER = 20.0
 """A worker gives up on a handler ten timeouts after its own. The shortest timeout of a saga is 2 seconds."""
 
@@ -97,10 +99,11 @@ def saga_endings(h: History) -> Cases:
 
 @rule("sagas that compensated or waited for a person")
 def saga_reasons(h: History) -> Cases:
-    """A saga compensated only after a cancel or `Dead`, and waited for a person only after other failures"""
+    """A saga compensated only after a cancel, a deadline or `Dead`, and only other failures waited for a person"""
     for saga, family in _families(h):
         if saga.events["undoing"]:
             asked = min(each.first(kind) for each in family for kind in ("cancel", "gave_up"))
+            asked = min(asked, *(each.first("deadline") + SAGA_DEADLINE - h.clock_error for each in family))
             yield case(asked < saga.undoing_since, f"{saga.where} compensated for no reason", saga.span)
         for halt in saga.events["halted"]:
             message = f"{saga.where} waited for a person after {halt.error or halt.category}"
@@ -112,7 +115,7 @@ def _may_halt(saga: Saga, halt: Row) -> bool:
         return any(action == "dying" for action, *_ in saga.script)
     if halt.error == "StepError":
         return len({each.code for each in saga.events["attempt"]}) > 1 and ["signal"] in saga.script
-    return halt.category not in {"rejected", "cancelled"}
+    return halt.category not in {"rejected", "cancelled", "missed_deadline"}
 
 
 @rule("compensations that had to wait for a newer one")
@@ -157,4 +160,18 @@ def renamed_steps(h: History) -> Cases:
             yield case(not again, f"{saga.where} repeated a renamed step", saga.span if after - before else None)
 
 
-RULES = (saga_endings, saga_reasons, compensation_order, late_steps, renamed_steps)
+@rule("sagas with a deadline", minimum=2, under_fault=1)
+def saga_deadlines(h: History) -> Cases:
+    """A deadline ended no saga early or while it waited for a person, and no step began after it"""
+    for saga, _ in _families(h):
+        if saga.job.error_category == "missed_deadline":
+            since = saga.first("replay" if saga.events["halted"] else "deadline")
+            is_due = since + SAGA_DEADLINE - h.clock_error <= saga.undoing_since
+            yield case(is_due, f"{saga.where} compensated before its deadline", saga.span)
+        if ["overrun"] in saga.script and not saga.events["replay"]:
+            following = saga.script[saga.script.index(["overrun"]) + 1 :]
+            late = sorted(saga.names("step") & {words[-1] for words in following})
+            yield case(not late, f"{saga.where} took the steps {late} after its deadline", saga.span)
+
+
+RULES = (saga_endings, saga_reasons, compensation_order, late_steps, renamed_steps, saga_deadlines)

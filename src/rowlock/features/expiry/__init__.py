@@ -1,1 +1,1 @@
-"""Expiry: cancel the jobs that are still pending at their `expires_at`."""
+"""Expiry: cancel the jobs that are still pending at their `expires_at`, which is also a workflow's deadline."""

@@ -6,6 +6,7 @@ from collections import Counter
 
 from rowlock.features.expiry.sql import cancel_expired, next_expiry
 from rowlock.model.log import log
+from rowlock.model.settlement import ErrorCategory
 from rowlock.model.validation import counted
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
@@ -27,7 +28,9 @@ class Expirer(Service):
     async def work(self) -> float:
         """Cancel one page of expired jobs. Return the seconds until the next poll, 0 if more may remain."""
         page = await self.query(self.db.arun_if_due(cancel_expired, self._locked))
-        for job, count in Counter(each.job for each in page.cancelled).items():
+        # A missed deadline gets no warning, because it is an ending that the workflow has planned.
+        expired = Counter(each.job for each in page.cancelled if each.category == ErrorCategory.EXPIRED)
+        for job, count in expired.items():
             log.warning("database %r: cancelled %s of %r", self.db.name, counted(count, "expired job"), job)
         self._resources.events.emit_moved(page.cancelled, self.db.name, self._resources.tally)
         if page.wait_s == 0:

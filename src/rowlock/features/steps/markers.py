@@ -1,7 +1,8 @@
-"""The steps that only save something: a compensation, its drop, the point of no return, and a patch."""
+"""The steps that only save something: a compensation, its drop, the point of no return, a patch, and a deadline."""
 
 from __future__ import annotations
 
+from datetime import date, timedelta
 from typing import cast
 
 import msgspec
@@ -11,16 +12,17 @@ from rowlock.features.steps import children, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, own
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, StoredCall, key_of
+from rowlock.model.durations import MAX_DELAY
 from rowlock.model.job import Call
 from rowlock.model.outcomes import Snooze
-from rowlock.model.steps import POINT, AddCompensation, DropCompensation, Marker, Patched, PointOfNoReturn
-from rowlock.model.validation import shown
+from rowlock.model.steps import POINT, AddCompensation, CancelAfter, DropCompensation, Marker, Patched, PointOfNoReturn
+from rowlock.model.validation import check_span, shown
 from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue
 
 
 class Marking:
-    """One call of `ctx.add_compensation`, `ctx.drop_compensation`, `ctx.point_of_no_return` or `ctx.patched`.
+    """One call of `ctx.add_compensation`, `drop_compensation`, `point_of_no_return`, `patched` or `cancel_after`.
 
     `caught` has the failures that the handler could have seen when it made the call.
     """
@@ -43,6 +45,8 @@ class Marking:
                 return self._point()
             case Patched():
                 return self._patched()
+            case CancelAfter(duration):
+                return self._set_deadline(duration)
 
     def _add(self, call: Call) -> Operation[None]:
         journal, name, kind = self._journal, self._name, StepKind.COMPENSATION
@@ -121,3 +125,16 @@ class Marking:
             step = journal.new(self._name, StepKind.PATCH, StepStatus.DONE)
             yield from journal.save(step := step._replace(value="false" if journal.is_behind else "true"))
         return step.value == "true"
+
+    def _set_deadline(self, duration: object) -> Operation[None]:
+        """Save no checkpoint, so that a deploy can add, move or remove the call while jobs wait."""
+        journal = self._journal
+        if isinstance(duration, date):
+            raise StepError(
+                'Pass a duration to ctx.cancel_after, such as "7d". A fixed time would cancel a replayed job at once.'
+            )
+        span = check_span(duration, what="ctx.cancel_after", low=timedelta(0), high=MAX_DELAY, error_class=StepError)
+        if POINT_KEY in journal.taken:
+            raise StepError("ctx.cancel_after comes after the point of no return, so it can't cancel. Remove it.")
+        yield own(lambda conn: sql.set_deadline(conn, journal.db, journal.record, span))
+        journal.has_deadline = True

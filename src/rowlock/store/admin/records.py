@@ -39,7 +39,7 @@ from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str, uncached
 from rowlock.store.utc_datetime import Instant
 
-_HIDDEN = {"payload", "token", "handed_back", "wait_key", "hold", "suspicion", "checkpoint_at", "nonce"}
+_HIDDEN = {"payload", "token", "handed_back", "wait_key", "hold", "suspicion", "nonce"}
 _SHOWN = [column for column in schema.job.c if column.name not in _HIDDEN]
 
 
@@ -95,6 +95,8 @@ class JobRecord:
     """1 at first, and one more after each `continue_as_new` or restart."""
     continued_at: datetime | None = None
     """When the job last continued as new. None if it never has."""
+    cancel_at: datetime | None = None
+    """The deadline from `ctx.cancel_after`. None without one, and once a saga compensates or is past its point."""
 
     @property
     def is_compensating(self) -> bool:
@@ -344,6 +346,8 @@ def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values = {name: as_str(value) for name, value in row._asdict().items()}
     values |= {"state": State(values["state"]), "run_number": row.run_number or 1}
     values["timeout"] = from_ms(values.pop("timeout_ms"))
+    if values.pop("checkpoint_at") is not None:  # a job with steps keeps its deadline in the expiry's column
+        values["cancel_at"] = values.pop("expires_at")
     if values["state"] is State.PENDING and row.compensation == Compensation.RUNNING:
         wait = wait if wait and wait.startswith("compensation") else "its compensations"
     elif row.run_at is None:  # under a newer Rowlock's hold, no step says what it waits for

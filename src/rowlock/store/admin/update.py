@@ -79,9 +79,8 @@ class Update(Change):
     def _refusal(self, conn: Connection, id: int, run_at: datetime | None, now: datetime) -> str | None:
         dialect = self.db.dialect
         # A locking read sees the current row, also in a caller's older snapshot.
-        [job] = fetch(
-            conn, uncached(f"{dialect.select_jobs('hold, expires_at', [id], 'pending')} {dialect.skip_locked()}")
-        )
+        pending = dialect.select_jobs("hold, expires_at, checkpoint_at", [id], "pending")
+        [job] = fetch(conn, uncached(f"{pending} {dialect.skip_locked()}"))
         if job.hold in DEBOUNCED:
             return "it is debounced, and the next call would undo the change. Cancel it, or enqueue it again."
         if run_at is None:
@@ -89,5 +88,6 @@ class Update(Change):
         if job.hold or any(feature.explain_wait(conn, id, now) for feature in self.db.features):
             return "it is waiting in a step, which decides when it runs. You can change only its priority."
         if (expires_at := dialect.from_db(job.expires_at)) is not None and expires_at <= run_at:
-            return f"it expires at {expires_at:%Y-%m-%d %H:%M:%S} UTC. Choose an earlier time."
+            ends = "it expires" if job.checkpoint_at is None else "its deadline is"
+            return f"{ends} at {expires_at:%Y-%m-%d %H:%M:%S} UTC. Choose an earlier time."
         return None

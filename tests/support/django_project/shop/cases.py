@@ -94,6 +94,15 @@ class Tasks(TestCase):  # contract: G1
         wrong = finished(tasks.fulfil.enqueue(True), allow_failures=True)
         assert "inside a transaction" in app.jobs.get(int(wrong.id)).error_summary
 
+    def test_a_deadline_and_an_idempotency_key(self):  # contract: R7, U26
+        result = tasks.preorder.enqueue()
+        for days in (1, 6):
+            drain()
+            advance(days=days)
+        assert "missed_deadline" in finished(result).errors[0].traceback
+        first, second = texts()
+        assert first == second
+
     def test_an_enqueue_between_steps_is_reported(self):  # contract: U27
         with self.assertNoLogs("rowlock", "WARNING"):
             tasks.sell.enqueue(True)

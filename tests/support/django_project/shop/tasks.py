@@ -282,3 +282,12 @@ async def forgetful():
 async def afulfil():
     ctx = rowlock.current_context()
     return [await ctx.achild("part", awrite.prepare("child")), await ctx.await_signal("ok", approval, timeout="3d")]
+
+
+@task
+def preorder():
+    ctx = rowlock.current_context()
+    ctx.cancel_after("7d")
+    Note.objects.create(text=ctx.idempotency_key)
+    ctx.sleep("design", "1d")
+    ctx.sleep("production", "90d")
