@@ -7,6 +7,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from time import thread_time
 
 import pytest
 
@@ -41,6 +42,13 @@ def test_the_deadline_is_for_the_whole_request(address: tuple[str, int], monkeyp
     with socket.create_connection(address) as client:
         wait_until(lambda: select.select([client], [], [], 0)[0] or client.sendall(b"G"))
     monkeypatch.undo()
+
+
+def test_a_malformed_request_line_is_refused_without_backtracking() -> None:
+    begin = thread_time()
+    for filler in ("a", "?", "a?", " "):
+        assert server._REQUEST.match(f"GET /{filler * 2 * server.MAX_REQUEST}\n\n") is None
+    assert thread_time() - begin < 0.5  # it takes milliseconds, but seconds if the pattern's parts overlap
 
 
 def test_a_request_needs_no_new_thread(address: tuple[str, int], monkeypatch: pytest.MonkeyPatch) -> None:

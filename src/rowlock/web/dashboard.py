@@ -18,8 +18,7 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
-from starlette.routing import Mount, Route
-from starlette.staticfiles import StaticFiles
+from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rowlock.admin.schemas.scope import listed
@@ -31,7 +30,7 @@ from rowlock.model.job_filter import FILTERS
 from rowlock.store.admin import forms
 from rowlock.web import words
 from rowlock.web.buttons import allowed
-from rowlock.web.errors import check_request, report
+from rowlock.web.errors import check_request, refusal_if_too_large, report
 from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import NEEDS_SCHEMA, PageContext, Views, visible_databases
 from rowlock.web.pages import (
@@ -50,11 +49,13 @@ from rowlock.web.pages import (
     workers,
     workflows,
 )
+from rowlock.web.static_files import static_file
 from rowlock.worker.application import AppView
 from rowlock.worker.process.endpoint import exposition
 from rowlock.worker.process.endpoint.backlog import Backlog
 
 FORM_BYTES = 1_000_000  # enough for the ids of the largest preview
+LOGIN_FORM_BYTES = 16_384  # anybody can send these forms, and they are parsed on the event loop
 _HERE = Path(__file__).parent
 _HEADERS = {
     "Content-Security-Policy": (
@@ -128,8 +129,8 @@ class _Dashboard:
             "/workers": (workers.workers, None),
             "/audit": (audit.audit, None),
         }
-        routes: list[Route | Mount] = [
-            Mount("/static", StaticFiles(directory=_HERE / "static")),
+        routes = [
+            Route("/static/{name}", static_file),
             Route("/login", self._login, methods=["GET", "POST"]),
             Route("/metrics", self._metrics),
             Route("/logout", self._logout, methods=["POST"]),
@@ -175,7 +176,7 @@ class _Dashboard:
                 raise HTTPException(404, f"There is no database {name!r}. Choose one from the menu.")
             if request.method != "POST" or do is None:
                 return await run_in_threadpool(show, page_of(request, access))
-            form = await _form_of(request)
+            form = await _form_of(request, FORM_BYTES)
             if not access.act:
                 raise HTTPException(
                     403, f"{access.name} has read-only access. Ask an administrator for permission to make changes."
@@ -249,7 +250,7 @@ class _Dashboard:
         then = "/" + request.query_params.get("then", "").lstrip("/\\")  # prevents an open redirect
         if request.method != "POST":
             return page.render("login.html", then=then, wrong=None)
-        form = await _form_of(request)
+        form = await _form_of(request, LOGIN_FORM_BYTES)
         name, password = form.get("name", [""])[0].strip()[:60], form.get("password", [""])[0]
         if not name:
             return page.render("login.html", 400, then=then, wrong="Enter your name, too. The audit log records it.")
@@ -263,7 +264,7 @@ class _Dashboard:
         return response
 
     async def _logout(self, request: Request) -> Response:
-        await _form_of(request)
+        await _form_of(request, LOGIN_FORM_BYTES)
         if isinstance(self._authorize, PasswordGuard):
             await run_in_threadpool(self._authorize.log_out, request)
         page = PageContext(self._views, request)
@@ -292,13 +293,13 @@ def _once(do: Show, page: PageContext) -> Response:
     return do(page)
 
 
-async def _form_of(request: Request) -> dict[str, list[str]]:
+async def _form_of(request: Request, max_bytes: int) -> dict[str, list[str]]:
     """Parse a submitted form, and check its CSRF token. Raises HTTPException."""
-    body = b""
+    body = bytearray()
     async for part in request.stream():
         body += part
-        if len(body) > FORM_BYTES:
-            raise HTTPException(413, "This form is too large. Go back, and select fewer jobs.")
+        if len(body) > max_bytes:
+            raise HTTPException(413, "This form is too large. Go back, and enter less or select fewer jobs.")
     if b"\0" in body or b"%00" in body:
         raise HTTPException(400, "This form contains a NUL character. Remove it, and try again.")
     form = parse_qs(body.decode("utf-8", "replace"))
@@ -340,6 +341,9 @@ class _ErrorPages:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
+            return
+        if refusal := refusal_if_too_large(scope):
+            await refusal(scope, receive, send)
             return
         scope = _with_whole_path(scope)
         request = Request(dict(scope))  # routing changes the scope

@@ -8,10 +8,28 @@ from urllib.parse import urlsplit
 from sqlalchemy.exc import DBAPIError
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.types import Scope
 
 from rowlock.errors import DatabaseError, NotFound, RowlockError, SettingsError
 from rowlock.model.log import log
 from rowlock.worker.monitoring.error_log import describe_error, log_failure
+
+URL_BYTES = 32_768
+HEADER_BYTES = 131_072  # a Kerberos ticket alone can have 64 kB
+_HEADER_OVERHEAD = 32  # as HTTP/2 counts it, so that the number of headers is bounded, too
+
+
+def refusal_if_too_large(scope: Scope) -> Response | None:
+    """Return the response to a request that is too large to parse. Some servers have no limit of their own.
+
+    It is plain text, because a page would read the request's cookies.
+    """
+    if len(scope["path"]) + len(scope["query_string"]) > URL_BYTES:
+        return PlainTextResponse("The URL is too long. Check the link.", 414)
+    if sum(len(name) + len(value) + _HEADER_OVERHEAD for name, value in scope["headers"]) > HEADER_BYTES:
+        return PlainTextResponse("The request's headers are too large. Delete this site's cookies.", 431)
+    return None
 
 
 def check_request(request: Request) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import hashlib
 import hmac
+import re
 import secrets
 from collections.abc import Mapping
 from datetime import timedelta
@@ -85,14 +86,14 @@ class PasswordGuard:
     def log_out(self, request: Request) -> None:
         """End the request's session, if it has one."""
         if access := self(request):
-            self._db.run(logins.delete, _digest(request.cookies[LOGIN]))
+            self._db.run(logins.delete, _digest(cookie_of(request, LOGIN)))
             log.info("dashboard logout of %r", access.name)
 
     def _signed(self, kind: str, value: str) -> str:
         return f"{value}.{hmac.new(self._key, f'{kind}.{value}'.encode(), hashlib.sha256).hexdigest()}"
 
     def _verified(self, request: Request, kind: str) -> str | None:
-        cookie = request.cookies.get(kind, "")
+        cookie = cookie_of(request, kind)
         expected = self._signed(kind, cookie.partition(".")[0])
         return cookie if hmac.compare_digest(cookie.encode(), expected.encode()) else None
 
@@ -126,7 +127,7 @@ class TokenGuard:
 
     def __call__(self, request: Request) -> Access | None:
         """Return full access if the request has the token as a cookie."""
-        return self._access if self.accepts(request.cookies.get(self.cookie, "")) else None
+        return self._access if self.accepts(cookie_of(request, self.cookie)) else None
 
     def accepts(self, token: str) -> bool:
         """Return whether the given value matches the access token."""
@@ -148,9 +149,19 @@ def is_https(request: Request) -> bool:
     return any(scheme.lower().startswith("https") for scheme in schemes)
 
 
+def cookie_of(request: Request, name: str) -> str:
+    """Return one of the dashboard's cookies, or "". Their values are URL-safe, so they are never in quotes.
+
+    `request.cookies` would unquote all cookies. That can take seconds before Python 3.11.10 and 3.12.6 (CVE-2024-7592).
+    """
+    header = ";".join(request.headers.getlist("cookie"))
+    values = re.findall(f"; *{name}=([^;]*)", f";{header}")
+    return values[-1] if values else ""
+
+
 def token_of(request: Request) -> str:
     """Return the visitor's CSRF token, or a new one."""
-    return request.cookies.get(TOKEN) or secrets.token_urlsafe(32)
+    return cookie_of(request, TOKEN) or secrets.token_urlsafe(32)
 
 
 def check_sender(request: Request, token: str) -> None:
@@ -164,6 +175,6 @@ def check_sender(request: Request, token: str) -> None:
         raise HTTPException(
             403, "This form was sent from another host. If you use a proxy, make it forward the Host header."
         )
-    own = request.cookies.get(TOKEN, "")
+    own = cookie_of(request, TOKEN)
     if site not in {None, "same-origin", "none"} or not own or not hmac.compare_digest(own.encode(), token.encode()):
         raise HTTPException(403, "This form wasn't sent from the dashboard, or is too old. Load the page again.")

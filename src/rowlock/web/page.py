@@ -26,11 +26,12 @@ from rowlock.model.validation import parsed_id, shown
 from rowlock.store.admin.counts import unresolved
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
-from rowlock.web.guards import TOKEN, is_https, main_database, token_of
+from rowlock.web.guards import TOKEN, cookie_of, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView
 
 NOTICE_COOKIE = "rowlock_notice"
+_COOKIE_BYTES = 4_096  # browsers keep no longer cookie, and unquoting a forged one would take time
 NEEDS_SCHEMA = "Each schema has its own ids. Choose the schema in the menu first."
 FAILED = (State.DEAD, State.BLOCKED)
 
@@ -166,11 +167,11 @@ class PageContext:
     def render(self, template: str, status: int = 200, **values: Any) -> Response:
         """Render a template as the response."""
         token = token_of(self._request)
-        notice = self._request.cookies.get(NOTICE_COOKIE)
-        frame = {"page": self, "url": self.url, "token": token, "notice": unquote(notice or "")}
+        notice = cookie_of(self._request, NOTICE_COOKIE)[:_COOKIE_BYTES]
+        frame = {"page": self, "url": self.url, "token": token, "notice": unquote(notice)}
         text = self.views.environment.get_template(template).render(**frame, **values)
         response = HTMLResponse(text.encode("utf-8", "backslashreplace"), status)  # JSON can have lone surrogates
-        if token != self._request.cookies.get(TOKEN):
+        if token != cookie_of(self._request, TOKEN):
             self.set_cookie(response, TOKEN, token, None)
         if notice and "hx-request" not in self._request.headers:
             self.set_cookie(response, NOTICE_COOKIE, "", 0)
@@ -179,7 +180,7 @@ class PageContext:
     def redirect(self, path: str, notice: str, **query: Any) -> Response:
         """Redirect after a change, with a flash message."""
         response = RedirectResponse(self.url(path, **query), 303)
-        self.set_cookie(response, NOTICE_COOKIE, quote(notice), 60)
+        self.set_cookie(response, NOTICE_COOKIE, quote(notice, safe=""), 60)
         return response
 
     def set_cookie(self, response: Response, name: str, value: str, max_age: int | None) -> None:

@@ -28,7 +28,8 @@ MAX_CLIENTS = 50
 Beyond this, the oldest is dropped, so slow clients can't block probes or exhaust file descriptors.
 """
 MAX_REQUEST = 16_384
-_REQUEST = re.compile(r"(\S+) ([^\s?]+)\S* HTTP/1\.[01]\r?\n")
+_REQUEST = re.compile(r"(\S+) ([^\s?]+)(?:\?\S*)? HTTP/1\.[01]\r?\n")
+"""The request line. Its parts don't overlap, because backtracking would hold the GIL, and stall the whole worker."""
 _HOST = re.compile(r"^host:[ \t]*(\S*)", re.IGNORECASE | re.MULTILINE)
 
 
