@@ -86,6 +86,14 @@ def test_a_declared_model_is_plain_json_with_its_defaults() -> None:
     assert codec(Events).decode('[{"type": "a", "more": 1}]') == Events([Event(type="a", more=1)])
 
 
+def test_a_deploy_can_declare_an_extra_field() -> None:
+    class Later(Event):
+        pair: tuple[int, int] = pydantic.Field(alias="Pair")
+
+    stored = codec(Event).encode(Event(type="a", Pair=(1, 2)))
+    assert codec(Later).decode(stored) == Later(type="a", Pair=(1, 2))
+
+
 @pytest.mark.parametrize("tp", [Event, Reply, pydantic.BaseModel])
 def test_arguments_keep_their_rules(tp: Any) -> None:
     _cached = codec(tp)
@@ -113,20 +121,23 @@ def test_what_would_change_or_leak_is_refused(value: Any) -> None:
     "stored",
     [
         {"type": ["hidden"]},
-        {"$fields": {"note": "hidden"}},
+        {"$fields": {"note": "hidden"}, "$extra": {}},
         {"$model": ["this:s", {}]},
         {"$model": ["pytest.__main__:s", {}]},
         {"$model": ["os:system", "hidden"]},
         {"$model": [f"{__name__}:Events", []]},
         {"$model": [":", {}]},
-        {"$fields": {"kind": {"$enum": ["builtins:str", "hidden"]}}},
-        {"$fields": {"kind": {"$enum": ["this:s", "hidden"]}}},
-        {"$fields": {"kind": {"$enum": [f"{__name__}:Color", "hidden"]}}},
-        {"$fields": {"kind": {"$enum": 7}}},
+        {"$model": "hidden"},
+        {"$fields": {"$tuple": []}, "$extra": {}},
+        {"$fields": {"kind": "a", "cls": "hidden"}, "$extra": {}},
+        {"$fields": {"kind": {"$enum": ["builtins:str", "hidden"]}}, "$extra": {}},
+        {"$fields": {"kind": {"$enum": ["this:s", "hidden"]}}, "$extra": {}},
+        {"$fields": {"kind": {"$enum": [f"{__name__}:Color", "hidden"]}}, "$extra": {}},
+        {"$fields": {"kind": {"$enum": 7}}, "$extra": {}},
     ],
 )
 def test_a_stored_value_that_doesnt_fit_is_reported_and_imports_nothing(stored: Any) -> None:
     with pytest.raises(CorruptPayload) as raised:
-        codec(Event).decode(json.dumps(stored))
+        codec(Event).decode(json.dumps({"$tagged": stored}))
     assert "hidden" not in str(raised.value)
     assert not {"this", "pytest.__main__"} & sys.modules.keys()

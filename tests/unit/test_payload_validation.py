@@ -112,6 +112,7 @@ def declare(annotation: Any) -> str:
         (dict[float, str], "", "the keys of this dict can't be stored"),
         (int | Secret, "", "is a secret"),
         (pydantic.ImportString, "", "import code"),
+        (pydantic.ImportString[Any], "", "import code"),
         (tuple[int, set[Secret]], "[1][]", "is a secret"),
         (Mapping[str, Custom], "{}", "can't be stored"),
         (Sequence[Custom], "[]", "can't be stored"),

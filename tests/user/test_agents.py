@@ -20,6 +20,7 @@ from rowlock.errors import StepError
 from rowlock.testing import TestApp
 from support import pages
 from support.llm import Llm, candidates, completion, message, response, serving
+from support.zygote import run_python
 
 # The SDKs leave the sockets of their clients to the garbage collector.
 pytestmark = [pytest.mark.rest, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -193,6 +194,36 @@ def test_a_reply_is_a_signal_a_published_value_and_a_result(llm: Llm) -> None:  
             relay.signal(sent, reply, id=id)
             t.drain()
             assert described(relay.result(id)) == described(relay.published(shown, id=id)) == described(reply)
+
+
+FRESH_WORKER = """
+import sys
+from openai import OpenAI
+from rowlock import App, Context, Signal
+
+app, client, go = App("sqlite:///jobs.db"), OpenAI(), Signal[None]("go")
+assert "openai.types.conversations" not in sys.modules
+
+@app.job(name="agent", max_attempts=1, timeout=300)
+def agent(ctx: Context) -> None:
+    reply = ctx.step("ask", lambda: client.conversations.create())
+    ctx.wait_signal("approval", go, timeout="1h")
+    print(type(reply).__name__, reply.id)
+
+app.migrate()
+if not agent.using(key="one").enqueue().created:
+    agent.using(key="one").signal(go, None)
+app.run_burst()
+"""
+
+
+def test_a_fresh_worker_loads_a_reply_whose_module_the_sdk_imports_lazily(llm: Llm, tmp_path: Path) -> None:
+    # contract: U3, Z4
+    llm.replies.append({"id": "c", "object": "conversation", "created_at": 1, "metadata": {}})
+    (tmp_path / "program.py").write_text(FRESH_WORKER)
+    for printed in ("", "Conversation c\n"):
+        done = run_python("program.py", folder=tmp_path)
+        assert (done.returncode, done.stdout) == (0, printed), done.stderr
 
 
 def test_a_stream_is_refused(llm: Llm) -> None:  # contract: U3

@@ -53,7 +53,8 @@ class HookDecorators:
         """Call `hook(job, headers)` before each job is written. It can add to the dict `headers`.
 
         The handler reads them from `ctx.headers`. Use this to propagate a trace, a tenant or a language. For a
-        batch's callback, the hook runs in `app.batch(…)`. For a schedule, it runs in the worker.
+        batch's callback, the hook runs in `app.batch(…)`. For a schedule, it runs in the worker. It can't replace
+        Rowlock's own headers, whose names begin with "rowlock-".
 
         Args:
             hook: A sync function.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +15,9 @@ from rowlock.features.results import sql as results
 from rowlock.model.context import headers_of
 from rowlock.model.error_text import class_path
 from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.payload import tags
 from rowlock.model.settlement import State
+from rowlock.model.stored_names import imported_class
 from rowlock.store import failed_attempts
 from rowlock.store.admin import records
 from rowlock.store.connections.database import Database
@@ -40,10 +41,8 @@ class StoredError(TaskError):
         """The exception's class. Raises ValueError if this process hasn't imported it."""
         parts = self.exception_class_path.split(".")
         for split in range(len(parts) - 1, 0, -1):
-            found: Any = sys.modules.get(".".join(parts[:split]))
-            for name in parts[split:]:
-                found = getattr(found, "__dict__", {}).get(name)  # a module's `__getattr__` may import
-            if isinstance(found, type) and issubclass(found, BaseException):
+            found = imported_class(".".join(parts[:split]), parts[split:])
+            if found is not None and issubclass(found, BaseException):
                 return found
         raise ValueError(
             f"{self.exception_class_path!r} does not reference a valid exception. Its module may not be imported yet."
@@ -83,7 +82,7 @@ def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob 
             and record.finished_at + task_job.keep_result <= database_now(conn, db)
         ):
             raise NotFound(f"The result of job {id} has expired. Read results sooner, or set a longer keep_result.")
-        update(result, _return_value=json.loads(stored or "null"))
+        update(result, _return_value=tags.unwrap(json.loads(stored or "null")))
     return result
 
 

@@ -49,6 +49,8 @@ class Enqueued(msgspec.Struct, frozen=True, gc=False):
 
 NOTES_QUEUE = "rowlock.notes"
 """The queue of jobs that only store a fact while they wait, such as a revocation. No count includes them."""
+OWN_HEADER_PREFIX = "rowlock-"
+"""The start of the names of the headers that Rowlock's adapters write."""
 TASK_HEADER = "rowlock-task"
 """The header with the id of another library's task. Each try of such a task is a job whose key begins with that id."""
 

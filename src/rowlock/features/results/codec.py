@@ -45,7 +45,7 @@ class KeptResult:
         try:
             return self._wire.decode(text)
         except CorruptPayload as error:
-            advice = "the job's return type has probably changed, so run the job again"
+            advice = "if the job's return type has changed, run the job again"
             raise CorruptPayload("the stored result", error.problem, advice) from None
 
 

@@ -18,7 +18,7 @@ from rowlock.model.signature import is_outcome_type, members_of, names_around, r
 from rowlock.model.steps import Published, Signal
 from rowlock.model.validation import shown
 
-_UNTYPED = WireType[Any](None, "the result", STANDARD)
+_UNTYPED = WireType[Any](None, "the result", STANDARD, allows_tags=True)
 
 
 def result_codec(function: Callable[..., Any]) -> WireType[Any]:

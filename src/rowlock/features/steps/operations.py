@@ -145,7 +145,8 @@ class Steps:
         problem = f"isn't declared in this program{did_you_mean(str(name), {each.name for each in signals})}"
         for signal in (each for each in signals if each.name == name):
             try:
-                return encode_signal(signal, signal_codec(signal).decode(json), self._app.settings.job.payload_max)
+                value = signal_codec(signal).decode(json, from_outside=True)
+                return encode_signal(signal, value, self._app.settings.job.payload_max)
             except CorruptPayload as error:
                 problem = f"has a value that {error.problem}"
         raise ArgumentError(f"signal {shown(name)} {problem}")

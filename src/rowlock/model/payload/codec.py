@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from rowlock.errors import CorruptPayload, EncodeError
+from rowlock.model.payload import tags
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import refuse_depth
@@ -31,7 +32,8 @@ class WireType(Generic[T]):
     """The compiled codec of one type. Created by `wire_type`. Any thread may use it.
 
     `name` is the type's name in error messages, and `fingerprint` is the hash of its schema. `payload_class` is None
-    if the type is a plain value and not a class with fields.
+    if the type is a plain value and not a class with fields. `allows_tags` is true for results, signals and published
+    values, which are stored as `tags.py` describes.
     """
 
     def __init__(
@@ -42,6 +44,7 @@ class WireType(Generic[T]):
         *,
         recursive: bool = False,
         runs_code: bool = False,
+        allows_tags: bool = False,
     ) -> None:
         self.payload_class = payload_class
         self.name = name
@@ -51,6 +54,7 @@ class WireType(Generic[T]):
         self._decode = shape.decode
         self._recursive = recursive
         self._runs_code = runs_code
+        self._allows_tags = allows_tags
 
     def __repr__(self) -> str:
         return f"WireType({self.name}, {self.fingerprint[:12]}…)"
@@ -75,7 +79,7 @@ class WireType(Generic[T]):
                 # Decode once as a check. If a constructor rejects the values, for example after a mutation, the caller
                 # gets the error now, instead of the worker later.
                 self._decode(plain)
-            text = _to_json(plain)
+            text = _to_json(tags.wrap(plain) if self._allows_tags else plain)
         except TypeMismatch as mismatch:
             raise EncodeError(f"{self._path(mismatch)}: {mismatch.rule}") from None
         except RecursionError:
@@ -87,10 +91,15 @@ class WireType(Generic[T]):
             )
         return text.decode()
 
-    def decode(self, payload: bytes | str | None) -> T:
-        """Return the value of a stored payload. Raises `CorruptPayload`, and nothing else, if it doesn't fit."""
+    def decode(self, payload: bytes | str | None, *, from_outside: bool = False) -> T:
+        """Return the value of a stored payload. Raises `CorruptPayload`, and nothing else, if it doesn't fit.
+
+        Pass `from_outside` for JSON that `encode` hasn't written. Nothing in it is then read as a tag.
+        """
         try:
             raw = _from_json(payload if type(payload) is bytes else bytes_of(payload))
+            if self._allows_tags and not from_outside:
+                raw = tags.unwrap(raw)
             if self._recursive:
                 refuse_depth(raw)
             return self._decode(raw)
@@ -161,4 +170,11 @@ def _compile(tp: Any, where: str, compiler: Compiler) -> WireType[Any]:
     shape = compiler.compile(tp, Place(where, name))
     plain = plain_type(tp)
     payload_class = (get_origin(plain) or plain) if shape.kind == "payload class" else None
-    return WireType(payload_class, name, shape, recursive=compiler.recursive, runs_code=compiler.runs_code)
+    return WireType(
+        payload_class,
+        name,
+        shape,
+        recursive=compiler.recursive,
+        runs_code=compiler.runs_code,
+        allows_tags=compiler.open_models,
+    )

@@ -30,7 +30,13 @@ from rowlock.model.payload.containers import (
 from rowlock.model.payload.json_value import JSON
 from rowlock.model.payload.model_id import ModelId, identity, resolve_key, why_forbidden
 from rowlock.model.payload.pydantic_models import is_open_model
-from rowlock.model.payload.pydantic_types import constrained_shape, is_constraint, is_pydantic_type, pydantic_shape
+from rowlock.model.payload.pydantic_types import (
+    constrained_shape,
+    is_constraint,
+    is_pydantic_type,
+    pydantic_shape,
+    refuse_import_string,
+)
 from rowlock.model.payload.scalars import INT_MAX, INT_MIN, SCALARS, scalar_of
 from rowlock.model.payload.shape import Shape
 from rowlock.model.payload.standard_value import open_model_shape
@@ -60,7 +66,7 @@ class Compiler:
     """
 
     def __init__(self, localns: Mapping[str, Any] | None, *, open_models: bool = False) -> None:
-        self._open_models = open_models
+        self.open_models = open_models
         self._localns = localns
         self._classes: dict[Any, ClassShape] = {}
         self._unfinished: set[Any] = set()
@@ -113,6 +119,7 @@ class Compiler:
 
     def _annotated(self, tp: Any, place: Place, module: str) -> Shape:
         for marker in tp.__metadata__:
+            refuse_import_string(type(marker).__name__, place)
             if isinstance(marker, ModelId):
                 return self._id(marker, place, module)
         inner = self.shape(tp.__origin__, place.under(""), module)
@@ -169,7 +176,7 @@ class Compiler:
             return _enum(cls, list(cls), place)
         if tuple in cls.__mro__:
             raise place.error(f"{cls.__name__} is a NamedTuple. Use a frozen dataclass instead.")
-        if self._open_models and is_open_model(cls):
+        if self.open_models and is_open_model(cls):
             return open_model_shape(cls)
         if reader_of(cls) is None and is_pydantic_type(cls):
             return pydantic_shape(tp, _label(tp), place)

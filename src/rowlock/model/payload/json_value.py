@@ -16,6 +16,7 @@ from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.pydantic_types import is_pydantic_type
 from rowlock.model.payload.scalars import SCALARS, encode_str, is_lazy_text
 from rowlock.model.payload.shape import Shape, TypeMismatch
+from rowlock.model.payload.tags import Tagged
 
 _SCALARS = {cls: SCALARS[cls].encode for cls in (bool, int, float, str)}
 
@@ -43,7 +44,8 @@ def _plain(depth: int, value: Any) -> Any:
     cls = type(value)
     refuse_forbidden(value)
     if issubclass(cls, dict):
-        return each_entry(_key, partial(_plain, depth + 1), value)
+        entries = each_entry(_key, partial(_plain, depth + 1), value)
+        return Tagged(entries) if cls is Tagged else entries
     if issubclass(cls, list) or cls is tuple:
         return each_item(partial(_plain, depth + 1), value)
     for base, encode in _SCALARS.items():

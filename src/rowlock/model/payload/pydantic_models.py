@@ -11,13 +11,14 @@ import inspect
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from operator import attrgetter
+from functools import lru_cache
 from typing import Any, get_args
 
 import msgspec
 
 from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.shape import TypeMismatch
+from rowlock.model.stored_names import imported_class
 
 
 def is_model(cls: Any) -> bool:
@@ -58,19 +59,19 @@ def described(cls: Any) -> str:
 
 
 def fields_of(model: Any) -> dict[str, Any]:
-    """Return a model's fields and extra fields. A None that was never set is left out, so that it stays unset."""
+    """Return a model's declared fields. A None that was never set is left out, so that it stays unset."""
     return {
         name: value
         for name, field in type(model).model_fields.items()
         if (value := vars(model).get(name)) is not None or name in model.model_fields_set or field.is_required()
-    } | (model.model_extra or {})
+    }
 
 
 def content_of(value: Any) -> Any:
     """Return what must be equal after a round trip. Raises `TypeMismatch` for a secret."""
     refuse_forbidden(value)
     if is_model(type(value)):
-        return origin_of(type(value)), content_of(fields_of(value))
+        return origin_of(type(value)), content_of(fields_of(value)), content_of(value.model_extra or {})
     if isinstance(value, dict):
         return {key: content_of(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -95,29 +96,74 @@ def _without_unset_nulls(whole: Any, given: Any) -> Any:
 def from_json(cls: Any, raw: Any) -> Any:
     """Return the validated model. Raises `TypeMismatch`, which names no value."""
     try:
-        return cls.model_validate_json(msgspec.json.encode(raw))
+        if not _imports_when_validated(cls):
+            return cls.model_validate_json(msgspec.json.encode(raw))
     except sys.modules["pydantic"].ValidationError as error:
         first, declared = error.errors()[0], [each.alias or name for name, each in cls.model_fields.items()]
         path = "".join(f".{name}" for name in first["loc"][:1] if name in declared)
         raise TypeMismatch(f"isn't valid ({first['type']})").under(path) from None
     except Exception as error:  # noqa: BLE001 - a validator of the user's may raise anything
         raise TypeMismatch(f"a validator of {cls.__name__} raised {type(error).__qualname__}") from None
+    raise TypeMismatch(f"{cls.__name__} has an ImportString, which would let a value import code")
 
 
-def from_fields(cls: Any, fields: Any) -> Any:
+@lru_cache(maxsize=1_024)
+def _imports_when_validated(cls: Any) -> bool:
+    """Return whether a model has an `ImportString` at any depth. A row can name any model that is imported."""
+    parts: list[Any] = list(cls.__pydantic_core_schema__.values())
+    seen: set[int] = set()
+    while parts:
+        part = parts.pop()
+        if inspect.isfunction(part) and part.__name__ == "import_string":
+            return True
+        if isinstance(part, dict | list | tuple) and id(part) not in seen:
+            seen.add(id(part))
+            parts.extend(part.values() if isinstance(part, dict) else part)
+    return False
+
+
+def from_fields(cls: Any, fields: dict[str, Any], extra: dict[str, Any]) -> Any:
     """Return a model with these values, without validation. Raises `TypeMismatch` if a required one is missing."""
+    fields, extra = dict(fields), dict(extra)
     for name, field in cls.model_fields.items():
+        key = field.validation_alias or name
+        if name not in fields and isinstance(key, str) and key in extra:  # a deploy has declared it since
+            fields[name] = extra.pop(key)
         if field.is_required() and name not in fields:
             raise TypeMismatch("is missing").under(f".{name}")
-    # A class's own `model_construct` may convert the values.
-    return sys.modules["pydantic"].BaseModel.model_construct.__func__(cls, **fields)
+    try:
+        # A class's own `model_construct` may convert the values.
+        model = sys.modules["pydantic"].BaseModel.model_construct.__func__(cls, **fields)
+    except Exception as error:  # noqa: BLE001 - the user's `model_post_init` may raise anything
+        raise TypeMismatch(f"creating a {cls.__name__} raised {type(error).__qualname__}") from None
+    # A sender chooses these names. As arguments, they could replace a field, a private attribute or `cls`.
+    if model.model_extra is not None:
+        model.model_extra.update(extra)
+    return model
 
 
 def class_at(path: str, is_wanted: Callable[[Any], bool] = is_model) -> Any:
-    """Return the class at "module:name". A stored value must not load a package that the program doesn't use."""
+    """Return the class at "module:name". Raises `TypeMismatch`.
+
+    The path comes from the database, so its module must be imported already, unless `_is_types_module` is true.
+    """
     module, _, name = path.partition(":")
-    is_used = module in sys.modules or (module.partition(".")[0] in sys.modules and "__main__" not in module)
-    with suppress(ImportError, AttributeError):
-        if is_used and is_wanted(found := attrgetter(name)(importlib.import_module(module))):
-            return found
-    raise TypeMismatch(f"the class {path} isn't imported, or isn't at the top level of its module")
+    if module in sys.modules or _is_types_module(module):
+        with suppress(Exception):  # the error below shows the import, which then shows its own error
+            importlib.import_module(module)  # this also waits for another thread that is still importing it
+    if is_wanted(found := imported_class(module, name.split("."))):
+        return found
+    if module not in sys.modules and _is_module_name(module):
+        raise TypeMismatch(f"the class {path} isn't imported, so the job's module needs `import {module}` at its top")
+    raise TypeMismatch(f"the class {path} has moved, or isn't at the top level of its module")
+
+
+def _is_types_module(module: str) -> bool:
+    """Return whether this is `types` of an imported package, or a module below it. SDKs load these lazily."""
+    package, types, _ = f"{module}.".partition(".types.")
+    return bool(types) and package in sys.modules and _is_module_name(module)
+
+
+def _is_module_name(module: str) -> bool:
+    """Return whether a program would write this after `import`. Importing a package's `__main__` runs its command."""
+    return all(part.isidentifier() and not part.startswith("__") for part in module.split("."))

@@ -25,10 +25,15 @@ def is_constraint(marker: object) -> bool:
     return type(marker).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
-def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
-    """Return the shape of a type that pydantic converts to JSON and back."""
+def refuse_import_string(name: str, place: Place) -> None:
+    """Raise `DeclarationError` if this is the name of pydantic's `ImportString`."""
     if name == "ImportString":
         raise place.error("an ImportString would let a payload import code. Pass a name that the handler can look up.")
+
+
+def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
+    """Return the shape of a type that pydantic converts to JSON and back."""
+    refuse_import_string(name, place)
     adapter = _adapter(tp, place)
 
     def decode(raw: Any) -> Any:

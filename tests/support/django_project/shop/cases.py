@@ -16,6 +16,7 @@ from django.core.management import CommandError, call_command
 from django.db import IntegrityError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
+from django.utils.functional import SimpleLazyObject
 from django.utils.translation import gettext_lazy
 
 from rowlock import App, Cron, Every
@@ -355,6 +356,18 @@ class Tasks(TestCase):  # contract: G1
         with pytest.raises(TaskResultDoesNotExist):
             forged.refresh()
         assert "this" not in sys.modules
+
+    def test_a_stored_name_evaluates_no_lazy_object(self):  # contract: Z4
+        failed, load = finished(tasks.fail.enqueue(), allow_failures=True), mock.Mock()
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE rowlock_attempt SET error_class = 'shop.tasks.lazy'")
+        with mock.patch.dict(vars(tasks), lazy=SimpleLazyObject(load)), pytest.raises(ValueError, match="valid"):
+            _ = finished(failed).errors[0].exception_class
+        load.assert_not_called()
+
+    def test_data_that_looks_like_a_tag_is_returned_unchanged(self):  # contract: Z4
+        for body in ({"$tuple": [1]}, {"$tagged": {"$tuple": [1]}}):
+            assert finished(tasks.echo.enqueue(body)).return_value == body
 
     def test_invalid_header_is_ignored(self):
         for header in ('{"positional": -1}', '{"enqueued_at": "2020-01-01T00:00:00"}', '{"priority": 101}', "["):

@@ -1,0 +1,17 @@
+"""Find a class by a name from the database, without running any code."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+
+def imported_class(module: str, names: Iterable[str]) -> type | None:
+    """Return the class that these attributes lead to. Return None if there is none, or the module isn't imported."""
+    found: Any = sys.modules.get(module)
+    for name in names:
+        found = inspect.getattr_static(found, name, None)  # a module's `__getattr__` may import
+    kind: Any = type(found)  # pyright: ignore[reportUnknownVariableType]  # it can be any object
+    return found if issubclass(kind, type) else None  # `isinstance` would evaluate a lazy object
