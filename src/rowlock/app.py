@@ -12,6 +12,7 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from os import PathLike
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Unpack
@@ -286,48 +287,49 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         return self._parts.settings.job.payload_max
 
     # --- operations ---------------------------------------------------------------------------------------
+    # Each is created once, so that `patch.object(app.jobs, "cancel")` reaches the object that the program uses.
 
-    @property
+    @cached_property
     def jobs(self) -> StoredJobs:
         """The stored jobs: list, explain, replay, purge, release and cancel them."""
         return StoredJobs(self)
 
-    @property
+    @cached_property
     def batches(self) -> Batches:
         """The batches and their progress."""
         return Batches(self)
 
-    @property
+    @cached_property
     def steps(self) -> Steps:
         """The saved steps and the signals of jobs."""
         return Steps(self)
 
-    @property
+    @cached_property
     def queues(self) -> Queues:
         """The queues: list, pause and resume them."""
         return Queues(self)
 
-    @property
+    @cached_property
     def limits(self) -> Limits:
         """The concurrency and rate limits: list and change them."""
         return Limits(self)
 
-    @property
+    @cached_property
     def workers(self) -> Workers:
         """The worker processes that use the database."""
         return Workers(self)
 
-    @property
+    @cached_property
     def schedules(self) -> Schedules:
         """The schedules: create, list, run, pause and delete them."""
         return Schedules(self)
 
-    @property
+    @cached_property
     def retention(self) -> RetentionView:
         """What retention will delete, and when."""
         return RetentionView(self)
 
-    @property
+    @cached_property
     def audit(self) -> Audit:
         """The log of what operators did."""
         return Audit(self)

@@ -96,7 +96,7 @@ def _signature(node: Function, module: str) -> str:
     args.kw_defaults = [each and _default(each, module) for each in args.kw_defaults]
     decorators = [ast.unparse(each) for each in node.decorator_list]
     returns = ast.unparse(node.returns) if node.returns else "Any"
-    if "property" in decorators:
+    if "property" in decorators or "cached_property" in decorators:
         return f"{node.name}: {returns}"
     prefix = "".join(f"@{each} " for each in decorators if each.endswith(("method", "contextmanager", "overload")))
     prefix += "async " * isinstance(node, ast.AsyncFunctionDef)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -108,8 +109,8 @@ class Writes:
 
     def owners(self) -> dict[str, Any]:
         """Return the application, a job, and each of Rowlock's objects that is a property of the application."""
-        names = [name for name, each in vars(App).items() if isinstance(each, property) and not name.startswith("_")]
-        parts = {name: getattr(self.app, name) for name in names}
+        names = [name for name, each in vars(App).items() if isinstance(each, property | cached_property)]
+        parts = {name: getattr(self.app, name) for name in names if not name.startswith("_")}
         return {"app": self.app, "job": self.work} | {
             name: each for name, each in parts.items() if hasattr(each, "_app")
         }

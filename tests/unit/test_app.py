@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import sqlalchemy as sa
@@ -839,3 +840,13 @@ def test_the_test_kit_puts_other_databases_in_the_place_of_the_configured_ones(n
     assert news.app.databases is configured
     assert news.keys() == []
     case.close()
+
+
+def test_an_operation_can_be_mocked() -> None:  # contract: O1
+    app, other = App("sqlite:///never.db"), App("sqlite:///never.db")
+    with patch.object(app.jobs, "cancel") as cancel:
+        assert other.jobs.cancel is not cancel
+        app.jobs.cancel(7)
+    cancel.assert_called_once_with(7)
+    for name in ("batches", "steps", "queues", "limits", "workers", "schedules", "retention", "audit"):
+        assert getattr(app, name) is getattr(app, name)

@@ -142,7 +142,7 @@ class StepsOfJobs(Protocol):
 class Enqueuer(Protocol):
     """The part of the application that a job uses to enqueue calls and read results."""
 
-    @property
+    @cached_property
     def steps(self) -> StepsOfJobs:
         """The implementation of `job.signal` and of steps."""
         ...
