@@ -588,7 +588,6 @@ def test_an_eta_can_be_later_than_the_longest_delay(shop: Shop):
     ("settings", "options", "advice"),
     [
         ({"task_serializer": "pickle"}, {}, 'Use "json"'),
-        ({}, {"serializer": "pickle"}, "task 'get'"),
         ({"worker_pool": "gevent"}, {}, "needs real threads"),
         ({"task_queues": [Broadcast("all")]}, {}, "'all' is a broadcast"),
         ({"result_backend": "rpc://"}, {}, "Use a database"),
@@ -609,6 +608,28 @@ def test_what_cant_work_is_refused(settings, options, advice, monkeypatch):
         app._check_start()
     with pytest.raises(EncodeError, match=r"pickle|protocol"):
         celery.send_task("x", serializer="pickle", ignore_result=True)
+
+
+@pytest.mark.rest
+@on_sqlite
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")  # Celery warns of the refusal in the chain
+def test_a_pickle_task_is_refused_only_when_it_is_sent(shop: Shop):
+    # contract: Y6
+    @shop.task(serializer="pickle")
+    def of_a_library(thing): ...
+
+    @shop.task()
+    def hello():
+        return "hello"
+
+    with shop.worker():
+        assert get(hello.delay()) == "hello"
+        with pytest.raises(EncodeError):
+            of_a_library.delay(1)
+        chain(hello.s(), of_a_library.s()).delay()
+        shop.idle()
+    assert [(job.job, job.state) for job in shop.jobs()] == [("hello", "succeeded"), ("hello", "dead")]
+    assert shop.jobs()[1].error_class.endswith("EncodeError")
 
 
 @on_sqlite

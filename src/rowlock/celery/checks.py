@@ -62,10 +62,12 @@ def django_fixups(celery: Any) -> list[Any]:
 
 def _problems(celery: Any) -> Iterator[str]:
     conf = celery.conf
-    pickled = [name for name, task in celery.tasks.items() if task.serializer == "pickle"]
-    if conf.task_serializer == "pickle" or pickled:
-        where = "task_serializer" if conf.task_serializer == "pickle" else f"The serializer of task {pickled[0]!r}"
-        yield (f'{where} is "pickle", which can run any code in a worker. Use "json", and pass ids instead of objects.')
+    # A single task's pickle is refused when it is sent. A library may declare such a task, which nobody uses.
+    if conf.task_serializer == "pickle":
+        yield (
+            'task_serializer is "pickle", which can run any code in a worker. Use "json", and pass ids instead of '
+            "objects."
+        )
     if any(name in str(conf.worker_pool) for name in ("gevent", "eventlet")):
         yield f"worker_pool is {conf.worker_pool!r}, but Rowlock needs real threads. {_USE_OTHER_POOL}"
     for step in map(symbol_by_name, celery.steps["consumer"]):
