@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa

@@ -534,3 +534,18 @@ def test_a_signal_during_an_enqueue_leaves_no_busy_connection(database: Database
         """,
         migrate=True,
     )
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="E4: they look keys up on another connection")
+def test_atomic_reschedules_a_key_twice(database: Database, tmp_path: Path) -> None:  # contract: E4, G2
+    Site(tmp_path, database.url).run(
+        """
+        for _ in ("a new key", "the key of a committed job"):
+            with transaction.atomic():
+                for _ in range(2):
+                    app.jobs.cancel(key="k")
+                    last = tasks.echo.using(key="k").enqueue()
+            assert [str(job.id) for job in app.jobs.list(state="pending").items] == [last.id]
+        """,
+        migrate=True,
+    )

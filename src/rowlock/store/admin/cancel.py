@@ -184,7 +184,8 @@ def _rows(conn: Connection, db: Database, ids: Collection[int], *, lock: bool = 
     """Return the jobs' rows. With `lock`, lock them, and skip those that are locked."""
     if not ids:
         return {}
-    jobs = db.dialect.select_jobs("id, state, compensation, error_category, claimed_by", sorted(ids))
+    columns = f"id, state, compensation, error_category, claimed_by, {db.dialect.quoted('key')}"
+    jobs = db.dialect.select_jobs(columns, sorted(ids))
     statement = f"{jobs} ORDER BY id {db.dialect.skip_locked()}" if lock else jobs
     return {row.id: row for row in fetch(conn, uncached(statement))}
 
@@ -220,7 +221,7 @@ def cancel_or_request(
     if force and (forced := sorted(changed.keys() & locked.keys())):
         for feature in db.features:
             feature.after_force(conn, db, forced)
-    remember(conn, db, [id for id, state in changed.items() if state is State.CANCELLED])
+    remember(conn, db, {id: locked[id].key for id, state in changed.items() if state is State.CANCELLED})
     if to_request := sorted(id for id, state in changed.items() if state is State.RUNNING):
         db.dialect.note_cancels(conn, db, to_request, audit.by)
         if force:

@@ -136,5 +136,5 @@ class Purge(Change):
                 feature.before_delete(conn, self.db, ids)
             conn.execute(uncached(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))
             failed_attempts.delete_of(conn, self.db, ids)
-            remember(conn, self.db, ids)
+            remember(conn, self.db, {row.id: row.key for row in rows})
         return Requeued(ids, {}, {})

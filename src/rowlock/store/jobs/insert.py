@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from typing import Any, cast
 
@@ -23,7 +23,7 @@ from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, Ins
 from rowlock.model.settlement import State
 from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
 from rowlock.store import schema
-from rowlock.store.jobs.freed_keys import freed
+from rowlock.store.jobs.freed_keys import cancelled_by, freed, uncommitted_keys
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import KeyedJob, NewJob
 
@@ -177,11 +177,15 @@ class Insertion:
                 active = dialect.enqueue.find_active_nowait(own, names, missing)
                 try:
                     if active is None:  # a key has an uncommitted enqueue, maybe the caller's own
-                        self._record_duplicates(dialect.enqueue.find_own(conn, names, missing))
+                        self._reuse_freed_keys(own, conn)
+                        self._record_duplicates(dialect.enqueue.find_own(conn, names, sorted(self._keyed)))
                     else:
                         self._record_committed_duplicates(conn, active)
                         self._record_duplicates(self._recent(own, sorted(self._keyed)))
                         self._insert_keyed(conn, own)
+                        # If a key that the caller has freed is taken, the caller has enqueued it again already.
+                        if retaken := [job.key for job in active if job.key in self._keyed]:
+                            self._record_duplicates(dialect.enqueue.find_own(conn, names, retaken))
                 except DBAPIError as error:
                     return error
                 if active is None:
@@ -283,11 +287,21 @@ class Insertion:
             return row
         return row._replace(expires_at=request.expires_at(row.run_at if row.exact and row.run_at else now))
 
+    def _reuse_freed_keys(self, own: Connection, conn: Connection) -> None:
+        """Insert the keys that the caller's open transaction has freed. It has their locks, so this doesn't wait."""
+        cancelled = cancelled_by(conn, self._db, self.job.name, self._keyed)
+        for key in sorted(uncommitted_keys(own, self._db, cancelled)):
+            self._insert_keys(conn, own, [key])  # one by one, because a key that is taken again fails its whole INSERT
+
     def _insert_keyed(self, conn: Connection, looks: Connection) -> None:
-        """Insert the jobs whose keys weren't found. A key that conflicts stays in `_keyed` for the next try."""
+        """Insert the jobs whose keys weren't found."""
+        self._insert_keys(conn, looks, self._keyed)
+
+    def _insert_keys(self, conn: Connection, looks: Connection, keys: Collection[str]) -> None:
+        """Insert the jobs with these keys. A key that conflicts stays in `_keyed` for the next try."""
         # Insert in key order, so that two batches can't deadlock.
-        self._insert(conn, [self._keyed[key] for key in sorted(self._keyed)])
-        made = [key for key, row in self._keyed.items() if row.nonce in self._ids]
+        self._insert(conn, [self._keyed[key] for key in sorted(keys)])
+        made = [key for key in keys if self._keyed[key].nonce in self._ids]
         for key in made:
             self._found[key] = (self._ids[self._keyed.pop(key).nonce], State.PENDING)
         self._delete_late_duplicates(conn, self._recent(looks, made))

@@ -160,7 +160,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             if time.monotonic() >= deadline:
                 raise DatabaseBusy(
                     f"Job {jobs[0]!r} wasn't enqueued, because another transaction has enqueued the same key and did "
-                    f"not end within {db.wait_ms} ms (job.lock_wait_ms). Try again, or end that transaction sooner."
+                    f"not end within {db.wait_ms} ms (job.lock_wait_ms). Try again, or end that transaction sooner. "
+                    "If you enqueued several jobs at once, roll back before you try again."
                 )
             # Sleep on the server, so that the event loop isn't blocked.
             conn.exec_driver_sql(f"DO SLEEP({0.01 + random.random() * 0.03:.3f})")  # noqa: S311 - jitter
