@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import sqlalchemy as sa
@@ -46,7 +47,7 @@ class ProcessLockedRows:
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with unit(conn, db):
-            rows = candidates.lock_due(conn, db, self.queue, limit, skip, admits=self._admits)
+            rows = candidates.lock_due(conn, db, self.queue, limit, skip, admits=partial(self._admit, set()))
             rows, suspects = self._limit_suspects(conn, db, rows, skip)
             changes = settle.claim_changes(self.queue)
             if rows and changes:
@@ -78,12 +79,16 @@ class ProcessLockedRows:
                 queue.delays.add(id_, SKIP_SUSPECT_S)
         return kept, levels
 
-    def _admits(self, candidate: candidates.Candidate) -> bool:
-        """Whether no running record has this row's key, in any queue or table."""
+    def _admit(self, admitted: set[str | None], candidate: candidates.Candidate) -> bool:
+        """Add the row's key to this claim's. Return False if it is there, or a running row of any table has it."""
         claim = self.queue.claim
         if not isinstance(claim, AdvisoryLock) or candidate.mutex_keys[0] is None:
             return True
-        return self._keys.is_free(claim._render(candidate.mutex_keys[0]))
+        key = claim._render(candidate.mutex_keys[0])
+        if key in admitted:  # different values can spell the same key
+            return False
+        admitted.add(key)
+        return self._keys.is_free(key)
 
     def settle(
         self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False
