@@ -9,7 +9,9 @@ from typing import Any, ClassVar
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
 
+from rowlock.store.dialects.errors import ErrorsHooks
 from rowlock.store.driver.borrowed import Borrowed
 from rowlock.store.types import (
     HOLDS_KEY,
@@ -137,3 +139,15 @@ def driver_autocommits(conn: Connection) -> bool:
         driver: Any = conn.connection.driver_connection
         return bool(driver.get_autocommit())
     return bool(raw.autocommit)
+
+
+@contextmanager
+def deleting_on_error(conn: Connection, errors: ErrorsHooks, rows: str, params: tuple[object, ...]) -> Generator[None]:
+    """Delete an insert's `rows` (FROM and WHERE) if the block fails to read their ids. Its caller may still commit."""
+    try:
+        yield
+    except DBAPIError as error:
+        # After a lock timeout or a deadlock, there are no rows, or the caller is told to roll back.
+        if not (error.connection_invalidated or errors.is_transient(error)):
+            conn.exec_driver_sql(f"DELETE {rows}", params)
+        raise

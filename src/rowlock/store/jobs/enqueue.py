@@ -130,6 +130,7 @@ def _by_job(requests: Requests) -> _ByJob:
 def _join_all(
     db: Database, insertions: Collection[Insertion], extra: list[EnqueueWrites], caller: Connection
 ) -> Operation[None]:
+    has_related_rows = False
     try:
         for writes in extra:
             yield Step(writes.before_insert)
@@ -138,6 +139,7 @@ def _join_all(
         if db.has_requested_cancels:
             yield from _refuse_lost_replacement(db, _with_results(insertions))
         for writes in extra:
+            has_related_rows = True
             yield Step(partial(writes.after_insert, jobs=_with_results(insertions)))
     except GeneratorExit:  # nobody would run another step
         raise
@@ -152,7 +154,19 @@ def _join_all(
                     "An enqueue has failed halfway, and its first jobs can't be removed from your transaction. Roll "
                     "back, and run the whole transaction again."
                 ) from failure
+        else:
+            if has_related_rows and isinstance(error, DBAPIError) and not _is_explained(db, error):
+                raise TransactionConflict(
+                    "An enqueue has failed halfway, and a debounced call or a batch's member may be left in your "
+                    "transaction. Roll back, and run the whole transaction again."
+                ) from error
         raise
+
+
+def _is_explained(db: Database, error: DBAPIError) -> bool:
+    """Return whether the caller's transaction is lost, or `operation.run` has its own advice for this error."""
+    errors = db.dialect.errors
+    return error.connection_invalidated or errors.is_transient(error) or errors.is_missing_table(error)
 
 
 def _refuse_lost_replacement(db: Database, jobs: list[tuple[EnqueueRequest, Enqueued]]) -> Operation[None]:

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.model.batched import batched
 from rowlock.store.dialects.base import DialectPart
-from rowlock.store.dialects.enqueue import EnqueueHooks
+from rowlock.store.dialects.enqueue import EnqueueHooks, deleting_on_error
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
@@ -67,11 +67,10 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             return [Inserted(nonce, id_) for nonce, id_ in result.rows]
         if len(rows) == 1:
             return [Inserted(rows[0].nonce, result.lastrowid)]
-        made = conn.exec_driver_sql(
-            "SELECT nonce, id FROM rowlock_job WHERE id >= %s AND nonce >= %s AND nonce <= %s ORDER BY id LIMIT %s",
-            (result.lastrowid, min(row.nonce for row in rows), max(row.nonce for row in rows), len(rows)),
-        )
-        return [Inserted(nonce, id_) for nonce, id_ in made]
+        own = "FROM rowlock_job WHERE id >= %s AND nonce >= %s AND nonce <= %s ORDER BY id LIMIT %s"
+        bounds = result.lastrowid, min(row.nonce for row in rows), max(row.nonce for row in rows), len(rows)
+        with deleting_on_error(conn, self.dialect.errors, own, bounds):
+            return [Inserted(nonce, id_) for nonce, id_ in conn.exec_driver_sql(f"SELECT nonce, id {own}", bounds)]
 
     def keeps_snapshot(self, conn: Connection) -> bool:  # under SERIALIZABLE, every read is a locking read
         return conn.get_isolation_level() == "REPEATABLE READ" and not self.is_autocommit(conn)

@@ -51,7 +51,7 @@ class SQLite(Dialect):
 
     def __init__(self) -> None:
         self.connector = SQLiteConnector(self)
-        self.enqueue = SQLiteEnqueue()
+        self.enqueue = SQLiteEnqueue(self)
         self.catalog = SQLiteCatalog()
         self.errors = SQLiteErrors()
 

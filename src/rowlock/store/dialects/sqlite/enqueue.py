@@ -9,7 +9,8 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.store.dialects.enqueue import EnqueueHooks
+from rowlock.store.dialects.base import DialectPart
+from rowlock.store.dialects.enqueue import EnqueueHooks, deleting_on_error
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.driver import direct
 from rowlock.store.types import (
@@ -29,7 +30,7 @@ def _due(row: NewJob, now: datetime, now_text: str) -> str:
     return now_text if row.run_at is None or (row.run_at <= now and not row.exact) else to_text(row.run_at)
 
 
-class SQLiteEnqueue(EnqueueHooks):
+class SQLiteEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for SQLite."""
 
     def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
@@ -59,10 +60,12 @@ class SQLiteEnqueue(EnqueueHooks):
         if len(rows) == 1:
             return [Inserted(made.nonce, made.id) for made in direct.execute(conn, statement, params[0]).rows]
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
-        conn.exec_driver_sql(statement, params)
-        mine = {row.nonce for row in rows}  # another process may have written before the first of these
-        made_rows = conn.exec_driver_sql("SELECT nonce, id FROM rowlock_job WHERE id > ?", (before,))
-        return [Inserted(row.nonce, row.id) for row in made_rows if row.nonce in mine]
+        # Check the nonces, because another process may write before the first of these rows.
+        own = "FROM rowlock_job WHERE id > ? AND nonce BETWEEN ? AND ?"
+        bounds = before, min(row.nonce for row in rows), max(row.nonce for row in rows)
+        with deleting_on_error(conn, self.dialect.errors, own, bounds):  # each row is a statement of its own
+            conn.exec_driver_sql(statement, params)
+            return [Inserted(row.nonce, row.id) for row in conn.exec_driver_sql(f"SELECT nonce, id {own}", bounds)]
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         found: Found = []
