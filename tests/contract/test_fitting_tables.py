@@ -128,6 +128,7 @@ async def test_sequences_are_repaired_after_a_roll_back(app: App, ping: Any) -> 
     assert ping.enqueue().id > 500
 
 
+@pytest.mark.main("sqlite")
 async def test_a_start_creates_tables_but_applies_no_breaking_migration(
     app_factory: AppFactory, jobs: JobGroup, ping: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -299,6 +299,7 @@ def test_pause_and_limits_ask_for_the_schemas(shop: Shop, ada: Visitor) -> None:
     assert [each.concurrency for each in shop.app.limits.list(database="acme")] == [0]
 
 
+@pytest.mark.main
 @pytest.mark.parametrize("schemas", [["acme"], ["acme", "default.hooli", "gone"]])
 def test_a_user_sees_and_changes_only_their_schemas(shop: Shop, t: TestApp, schemas: list[str]) -> None:
     # contract: V6, D3

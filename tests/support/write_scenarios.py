@@ -1,0 +1,398 @@
+"""Scenarios that together reach every write of the store and the features, for `support.all_or_nothing`.
+
+A scenario only has to get there. Give each statement of the write a row to change, and each call one thing to do:
+two jobs with different outcomes, for example, may be settled in two commits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import sqlalchemy as sa
+
+from rowlock import App, Archive, Context, Dead, Lifecycle, Published, Retry, Signal
+from rowlock.errors import StepFailed
+from rowlock.features.queue_tables.sql import start_log
+from rowlock.features.schedules import changes
+from rowlock.features.steps import compensating
+from rowlock.features.steps import sql as steps
+from rowlock.model.attachments import Attachment
+from rowlock.model.progress import checked_progress
+from rowlock.model.settlement import ErrorCategory, Returned, Settlement, State, success
+from rowlock.model.suspects import Admit
+from rowlock.store import attachments, history, workers
+from rowlock.store.admin import forms, limits, logins
+from rowlock.store.feature import Attached
+from rowlock.store.jobs import known_jobs, renew, rescue, wait_lists
+from rowlock.store.jobs.cancel_requests import apply_cancels
+from rowlock.store.jobs.claim import settle_and_claim
+from rowlock.store.jobs.settle import settle
+from rowlock.testing import TestApp
+from support.all_or_nothing import AllOrNothing, Fault
+from support.databases import Database
+from support.jobtable import JobTable
+from support.queue_tables import Hand, Instant, Queue, every_form
+from support.shop import Shop
+from support.writes import Writes
+
+OWN_TABLES = ("mail", "failed_mail", "deed", "old_deed")
+GO, STAGE = Signal[int]("go"), Published[int]("stage")
+HOUR = timedelta(hours=1)
+
+
+class Scene(Shop):
+    """A test case with empty tables."""
+
+    def __init__(self, t: TestApp, engine: sa.Engine, database: Database, check: AllOrNothing) -> None:
+        super().__init__(t, engine)
+        self.app, self.store, self.database, self.check = t.app, t.app.databases["default"], database, check
+
+    def write(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Check a call as one write, however many store functions it runs."""
+        return self.check.write(partial(function, *args, **kwargs))
+
+    def drain(self, **later: float) -> None:
+        """Run what is due, and check each write of the worker."""
+        if later:
+            self.t.advance(**later)
+        with self.check.each_write():
+            self.t.drain()
+
+    def state(self, id: int) -> str:
+        return self.t.jobs.get(id).state
+
+
+SCENARIOS: list[Callable[[Scene], None]] = []
+
+
+def scenario(function: Callable[[Scene], None]) -> Callable[[Scene], None]:
+    SCENARIOS.append(function)
+    return function
+
+
+@scenario
+def public_writes(s: Scene) -> None:
+    writes = Writes(s.app)
+    with s.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as autocommit:
+        for connection in (None, autocommit):
+            writes.prepare()
+            for name in writes.rows:
+                s.write(writes.call, name, connection=None if name == "batch" else connection)
+            assert writes.committed() == set(writes.rows)
+
+
+@scenario
+def enqueues(s: Scene) -> None:
+    @s.job(dedupe_for="1h")
+    def mail() -> None: ...
+
+    with s.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as autocommit:
+        for key, connection in (("a", None), ("b", autocommit)):
+            for calls in (
+                [s.day.prepare(1), mail.prepare()],
+                [s.day.prepare(1), s.day.using(key=key).prepare(2)],
+                [mail.prepare(), mail.using(key=key).prepare()],
+            ):
+                s.write(s.app.enqueue_many, calls, connection=connection)
+    assert s.count("rowlock_job") == 12
+
+
+@scenario
+def claims_and_settlements(s: Scene) -> None:
+    with JobTable(s.database) as jobs, s.check.each_write():
+        run = jobs.db.run
+        jobs.add(2)
+        [first] = jobs.claim()
+        [second] = run(settle_and_claim, jobs.source(), 1, Admit.ALL, [success(first.id, first.token)]).claimed
+        jobs.add(key="retry")
+        s.write(s.t.jobs.cancel, second.id)
+        failed = {"category": ErrorCategory.FAILED, "retry": ("a", "retry")}
+        run(settle, [Settlement(second.id, second.token, State.SUCCEEDED, "retried", **failed)])
+
+        leases = jobs.running(2)
+        jobs.clock.move(seconds=1)
+        run(renew.renew, leases)
+        run(renew.renew_one, leases[0])
+        progress = Attachment("progress", checked_progress(1, 2, None))
+        run(attachments.save_if_current, [Attached(it.id, it.token, progress) for it in leases])
+        run(settle, [Settlement(it.id, it.token, State.PENDING, "snooze", it.id, refund=True) for it in leases])
+
+
+@scenario
+def upkeep(s: Scene) -> None:
+    with JobTable(s.database) as jobs, s.check.each_write():
+        run = jobs.db.run
+        jobs.add()
+        jobs.add(max_attempts=1)
+        jobs.add(2)
+        _, dying, cancelled, past_point = jobs.claim(4)
+        s.write(s.t.jobs.cancel, cancelled.id)
+        jobs.clock.move(minutes=2)
+        assert run(apply_cancels).records
+        s.write(s.t.jobs.cancel, past_point.id, force=True)
+        jobs.change(past_point.id, compensation="past_point")
+        run(apply_cancels)
+        assert len(jobs.rescue()) == 3
+        assert run(renew.reclaim, dying, "gone")
+        run(steps.reload, dying)
+        run(rescue.free, ["gone"])
+
+        jobs.add(attempt=5)
+        jobs.add(max_attempts=0)
+        assert len(jobs.fail_exhausted()) == 2
+        assert run(known_jobs.block_unknown, [], 0)
+
+        run(workers.write_alive, "worker", "1", {})
+        run(history.add, {("default", job): history.Counters(1) for job in "ab"})
+        run(logins.add, "cookie", "ada", HOUR)
+        run(logins.delete, "cookie")
+        run(forms.use, "form")
+
+
+@scenario
+def limited_jobs(s: Scene) -> None:
+    s.app.limit("mail", rate=1, every="1h")
+
+    @s.job(limit="mail")
+    def mail() -> None: ...
+
+    _, parked = mail.enqueue(), mail.enqueue()
+    s.drain()
+    s.write(s.t.limits.set, "mail", rate=2)
+    s.t.advance(1)
+    deployed = App("sqlite:///unused.db")
+    deployed.limit("mail", rate=3, every="1h")
+    s.write(s.store.run, limits.declare, deployed._declared_limits.values())
+    s.t.jobs.cancel(parked.id)
+    s.write(s.store.run, wait_lists.delete_abandoned, [])
+
+
+@scenario
+def debounce_and_expiry(s: Scene) -> None:
+    @s.job()
+    def index(version: int) -> None:
+        s.calls.append(version)
+        if version == 3:
+            s.write(index.using(key="page", debounce=5).enqueue, 4)
+
+    for version in (1, 2):
+        s.write(index.using(key="page", debounce=5).enqueue, version)
+    with s.engine.begin() as conn:
+        index.using(conn, key="page", debounce=5).enqueue(3)
+    s.write(s.t.enqueued, index)
+    unreadable = index.using(key="other", debounce=1).enqueue(0)
+    s.execute(f"UPDATE rowlock_debounce SET request = '?' WHERE job_id = {unreadable.id}")
+    index.using(expires=1).enqueue(5)
+    s.drain(seconds=6)
+    s.drain(seconds=6)
+    assert sorted(s.calls) == [0, 3, 4], s.calls
+
+
+@scenario
+def batches_and_retention(s: Scene) -> None:
+    @s.job()
+    def member(ctx: Context) -> None:
+        ctx.progress(1)
+        ctx.step("add", lambda: s.write(s.day.using(batch=ctx.batch).enqueue, 1).id)
+        if ctx.attempt == 1:
+            raise Retry
+
+    def start() -> None:
+        with s.app.batch(s.day.prepare(2)) as batch:
+            member.using(batch=batch, key="in both batches").enqueue()
+
+    s.write(start)
+    s.write(start)
+    s.drain()
+    s.drain(hours=1)
+    assert s.calls == [1, 2, 2]
+
+    metadata = sa.MetaData()
+    deed, old = (
+        sa.Table(name, metadata, sa.Column("id", sa.Integer, primary_key=True), sa.Column("created_at", Instant))
+        for name in ("deed", "old_deed")
+    )
+    metadata.create_all(s.engine)
+    with s.engine.begin() as conn:
+        conn.execute(deed.insert(), [{"id": id, "created_at": s.t.now} for id in (1, 2)])
+        conn.execute(old.insert().values(id=1, created_at=s.t.now))  # left by an interrupted move
+    s.app.lifecycle(deed, Lifecycle("audit", archive=Archive(old, after="30d")))
+    s.execute("INSERT INTO rowlock_sweep (name) VALUES ('sweep')")  # the first sweep commits this row by itself
+    s.t.advance(days=40)
+    with s.check.each_write():
+        s.t.sweep()
+    left = [s.count(table) for table in ("rowlock_job", "rowlock_batch", "deed", "old_deed")]
+    assert left == [0, 0, 0, 2], left
+
+
+@scenario
+def schedules(s: Scene) -> None:
+    def deploy(name: str, when: timedelta, **options: Any) -> None:
+        app = App("sqlite:///unused.db")
+
+        @app.job(name="day", max_attempts=1, timeout=30)
+        def day() -> None: ...
+
+        app.schedule(name, day, when, **options)
+        assert s.write(s.store.run, changes.register, app._schedules.in_database("default"), follow=True) == []
+
+    suspend = partial(s.execute, "UPDATE rowlock_schedule SET problem = 'unknown_job', next_at = NULL")
+    deploy("old", HOUR)
+    deploy("old", 2 * HOUR)
+    suspend()
+    deploy("old", 2 * HOUR, overlap="skip")
+    deploy("renamed", 2 * HOUR, aliases=["old"])
+    s.t.schedules.put("first", s.day.prepare(1), HOUR)
+    s.write(s.t.schedules.put, "second", s.day.prepare(1), HOUR, aliases=["first"])
+    suspend()
+    s.app.schedule("declared", s.day.prepare(2), HOUR)
+    s.drain(hours=2)
+    assert sorted(s.calls) == [1, 2]
+
+
+@scenario
+def workflow(s: Scene) -> None:
+    @s.job()
+    def order(ctx: Context) -> None:
+        if ctx.run_number == 1:
+            ctx.add_compensation("kept", s.day.prepare(1))
+            ctx.add_compensation("dropped", s.day.prepare(2))
+            ctx.drop_compensation("dropped")
+            ctx.wait_signal("approval", GO, timeout="1d")
+            ctx.continue_as_new()
+        ctx.publish("stage", STAGE, 1)
+        ctx.point_of_no_return()
+        ctx.sleep("pause", "1d")
+
+    id = order.enqueue().id
+    s.drain()
+    for value in (1, 2):  # the second stays unread
+        s.write(order.signal, GO, value, id=id)
+    s.drain()
+    s.write(s.t.jobs.run_now, id)
+    s.drain()
+    assert s.state(id) == "succeeded"
+
+
+@scenario
+def failed_steps(s: Scene) -> None:
+    @s.job(max_attempts=1)
+    def handles(ctx: Context) -> None:
+        try:
+            ctx.step("charge", s.fail, "charge")
+        except StepFailed:
+            ctx.step("alert", s.note, "alert")
+            raise
+
+    async def call(function: Callable[[str], object]) -> None:
+        function("parallel")
+
+    @s.job(max_attempts=1)
+    async def parallel(ctx: Context) -> None:
+        async def sibling() -> None:
+            await asyncio.wait([failing])
+            await ctx.astep("ship", call, s.note)
+
+        failing = asyncio.ensure_future(ctx.astep("charge", call, s.fail))
+        await asyncio.create_task(sibling())
+        await failing
+
+    forced, restarted, purged = handles.enqueue().id, handles.enqueue().id, parallel.enqueue().id
+    s.drain()
+    s.write(s.t.jobs.replay, forced, force=True)
+    s.write(s.t.jobs.replay, restarted, restart=True)
+    s.write(s.t.jobs.purge, purged)
+
+
+@scenario
+def children(s: Scene) -> None:
+    @s.job()
+    def parent(ctx: Context) -> None:
+        ctx.children("days", [s.day.using(delay="1h").prepare(1)])
+
+    id = parent.enqueue().id
+    s.drain()
+    s.write(s.t.jobs.cancel, id)
+    s.drain()
+    s.write(s.t.jobs.replay, id)
+    s.drain(hours=2)
+    assert s.state(id) == "succeeded"
+
+
+@scenario
+def sagas(s: Scene) -> None:
+    @s.job()
+    def saga(ctx: Context, gives_up: bool) -> None:
+        ctx.add_compensation("refund", s.day.prepare(1))
+        if gives_up:
+            raise Dead("no")
+        ctx.child("ship", s.day.using(delay="1h").prepare(2))
+
+    s.broken.add(1)
+    rejected, cancelled = saga.enqueue(True).id, saga.enqueue(False).id
+    s.drain()
+    s.write(s.t.jobs.cancel, cancelled)
+    assert s.write(s.store.run, compensating.halt, cancelled, "a test")
+    s.write(s.t.jobs.replay, cancelled)
+    s.drain()
+    s.broken.clear()
+    s.write(s.t.jobs.purge, s.t.jobs.list(job="day", state="dead").items[0].id, force=True)
+    s.write(s.t.jobs.replay, job="saga")
+    s.drain()
+    assert [s.t.jobs.get(id).compensation for id in (rejected, cancelled)] == ["done", "done"]
+
+
+@scenario
+def deadlines(s: Scene) -> None:
+    @s.job()
+    def order(ctx: Context, is_saga: bool) -> None:
+        ctx.cancel_after("1h")
+        if is_saga:
+            ctx.add_compensation("refund", s.day.prepare(1))
+        ctx.sleep("pause", "1d")
+
+    plain, saga = order.enqueue(False).id, order.enqueue(True).id
+    s.drain()
+    s.drain(hours=2)
+    assert [s.state(plain), s.state(saga)] == ["cancelled", "cancelled"]
+    s.write(s.t.jobs.replay, plain)
+
+
+@scenario
+def queue_tables(s: Scene) -> None:
+    for form in every_form(s.store.dialect.name):
+        mail = Queue(SimpleNamespace(store=s.store, database=s.database), form, "attempt", "run_at")
+        letters = mail.letters()
+        mail.add("done", "again", "dead")
+        with Hand(mail, max_attempts=3, dead_letter=letters) as hand:
+            if hand.leased:
+                records = s.write(hand.take, 3)
+            else:
+                records = hand.take(3)  # a session commits each row's claim by itself
+                s.write(hand._held.count_start, records[0].id)
+            assert len(records) == 3, form
+            if form == "lease":
+                s.write(hand.renew, records)
+            if not hand.leased:
+                hand._held.source = "mail"
+                hand._held._is_gone = lambda _: True  # or it would go on to settle the rows one by one
+                s.write(s.store.run, start_log.record_starts, "mail", [each.id for each in records])
+            s.write(_in_session, hand, hand.end, records, Returned(None), Returned(Retry(60)), Returned(Dead("no")))
+            mail.add("exhausted", id=9, attempt=4)
+            s.write(_in_session, hand, hand.set_aside)
+        assert (mail.bodies(), mail.bodies(letters)) == (["again"], ["dead", "exhausted"])
+        mail.metadata.drop_all(s.engine)
+
+
+def _in_session(hand: Hand, write: Callable[..., object], *args: Any) -> None:
+    try:
+        write(*args)
+    except Fault:
+        if not hand.leased:
+            hand._held.undo()  # a worker would close the session
+        raise
