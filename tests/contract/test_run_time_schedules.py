@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -368,8 +369,8 @@ def test_with_keys_overlap_and_a_paused_queue(shop: Shop) -> None:
     assert shop.after(20) + shop.after(10) == []
     shop.app.queues.resume("default")
     assert [shop.after(0), shop.after(10)] == [[("key", 10), ("skip", 20)], [("key", 40), ("skip", 40)]]
-    keyed = {(row.key, row.priority, row.timeout_ms, row.headers) for row in shop.rows() if row.key}
-    assert keyed == {("7", 3, 5_000, '{"a":"b"}')}
+    keyed = {(row.key, row.priority, row.timeout_ms, json.loads(row.headers)["a"]) for row in shop.rows() if row.key}
+    assert keyed == {("7", 3, 5_000, "b")}
 
 
 @pytest.mark.parametrize("by", ["overlap", "key"])

@@ -14,7 +14,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import App, Context, Cron, Dead, JobGroup
+from rowlock import App, Context, Cron, Dead, JobGroup, Snooze
 from rowlock.errors import ArgumentError, InvalidState, NotFound, StartRefused
 from rowlock.features.schedules import sql as cursors
 from rowlock.store import schema
@@ -946,3 +946,33 @@ def _jobs_of(engine: sa.Engine) -> list[Any]:
 
 def _count(engine: sa.Engine) -> int:
     return len(_jobs_of(engine))
+
+
+def test_a_run_keeps_its_scheduled_time(app_factory: Callable[..., App], engine: sa.Engine) -> None:
+    # contract: T5
+    app, seen = app_factory(), []
+    headers = {f"tag {number}": "ä" for number in range(32)}  # as many as a job can have
+    endings = [ConnectionError(), Snooze("1m"), Dead("the bank is closed")]
+
+    @app.job(**POLICY, name="bill")
+    def bill(ctx: Context) -> None:
+        seen.append((ctx.run_at, dict(ctx.headers)))
+        if endings:
+            raise endings.pop(0)
+
+    app.schedule("daily", bill.using(headers=headers).prepare(), Cron("0 14 * * *", timezone="Europe/Berlin"))
+    with TestApp(app, engine=engine, now=START, allow_failures=True) as case:
+        for _ in range(3):
+            case.advance(hours=2)
+            case.drain()
+        [job] = app.jobs.list(state="dead").items
+        for repeat in (app.jobs.replay, app.jobs.rerun):
+            repeat(job.id)
+            case.drain()
+        assert seen == 5 * [(at("01 13:00"), headers)]
+        assert {run_at.tzinfo for run_at, _ in seen} == {UTC}
+
+        for odd in ({"rowlock-scheduled-at": "never"}, {"about": "rowlock-scheduled-at"}):
+            bill.using(headers=odd).enqueue()
+            case.drain()
+            assert seen[-1] == (case.now, odd)

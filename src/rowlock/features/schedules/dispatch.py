@@ -13,7 +13,6 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
@@ -26,6 +25,7 @@ from rowlock.features.schedules.sql import Advance, Fault, Position, ScheduleRow
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.log import log
+from rowlock.model.scheduled_time import with_scheduled_time
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
@@ -199,7 +199,9 @@ class Dispatcher:
         # Insert in job name order, as every enqueue does, to avoid deadlocks on keys.
         for job in sorted(by_job, key=lambda job: job.name):
             group = by_job[job]
-            requests = [replace(self._with_hooks(each.call), run_at=at) for each in group for at in each.plan.times]
+            requests = [
+                with_scheduled_time(self._with_hooks(each.call), at) for each in group for at in each.plan.times
+            ]
             enqueued = _insert(conn, db, group, requests)
             result.jobs[job] = (requests, enqueued)
             answers = iter(enqueued)
