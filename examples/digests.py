@@ -1,4 +1,4 @@
-"""Declared retention: a daily job whose table doesn't grow, and that isn't sent twice.
+"""Declared retention: a daily job whose table doesn't grow, and that isn't sent again after its success.
 
     python examples/digests.py
 

@@ -21,6 +21,7 @@ import sys
 import time
 from datetime import datetime
 from email.message import EmailMessage
+from uuid import UUID, uuid4
 
 from sqlalchemy import String, create_engine, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -41,6 +42,7 @@ class Letter(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     address: Mapped[str] = mapped_column(String(200))
     subject: Mapped[str] = mapped_column(String(200))
+    message_id: Mapped[UUID] = mapped_column(default=uuid4)  # not `id`, which a restored database hands out again
     not_before: Mapped[datetime | None]
     attempt: Mapped[int] = mapped_column(default=1)
 
@@ -63,7 +65,7 @@ def send(letter: Letter, ctx: Context) -> Dead | None:
     if "@" not in letter.address:
         return Dead("no address")
     message = EmailMessage()
-    message["Message-ID"] = f"<letter-{letter.id}@shop.example>"
+    message["Message-ID"] = f"<{letter.message_id}@shop.example>"
     message["From"], message["To"], message["Subject"] = "shop@shop.example", letter.address, letter.subject
     post(message)
     ctx.session.add(Sent(letter=letter.id, address=letter.address))

@@ -46,7 +46,8 @@ def book(ctx: Context, payment: str, cents: int) -> None:
 
 
 def book_back(ctx: Context, payment: str) -> None:
-    if cents := ctx.connection.scalar(sa.select(ledger.c.cents).where(ledger.c.payment == payment)):
+    balance = sa.select(sa.func.sum(ledger.c.cents)).where(ledger.c.payment == payment)
+    if cents := ctx.connection.scalar(balance):  # so a second refund finds nothing left
         book(ctx, payment, -cents)
 
 

@@ -19,7 +19,7 @@ import threading
 import time
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from urllib.request import Request, urlopen
+from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from sqlalchemy import String, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -68,10 +68,18 @@ def forward(ctx: Context, event: OrderPaid) -> None:
     ctx.session.add(Delivery(record=ctx.id, receipt=receipt))
 
 
+class NoRedirects(HTTPRedirectHandler):
+    """urllib would follow a redirect without the body, and report a success."""
+
+    def redirect_request(self, *_: object) -> None:
+        return None
+
+
 def post(body: dict[str, object], key: str) -> str:
     """Sends, and returns when the other side has accepted."""
     headers = {"Content-Type": "application/json", "Idempotency-Key": key}
-    with urlopen(Request(os.environ["HOOK_URL"], json.dumps(body).encode(), headers), timeout=5) as answer:
+    request = Request(os.environ["HOOK_URL"], json.dumps(body).encode(), headers)
+    with build_opener(NoRedirects).open(request, timeout=5) as answer:
         return answer.read().decode()
 
 

@@ -68,7 +68,9 @@ def test_a_letter_that_was_posted_twice_is_booked_once(
     case.advance(minutes=1)
     assert case.drain() == 1
     assert column(case, select(Sent.letter)) == [1]
-    assert [message["Message-ID"] for message in posted] == ["<letter-1@shop.example>"] * 2
+    first, second = (message["Message-ID"] for message in posted)
+    assert first == second
+    assert first.endswith("@shop.example>")
 
 
 def test_what_can_not_be_sent_is_put_aside(case: TestApp, posted: list[EmailMessage]) -> None:

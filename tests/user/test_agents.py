@@ -252,8 +252,8 @@ def test_the_agent_pays_for_each_reply_once(llm: Llm, guide: Callable[[str], Any
         t.drain()
         assert (chat.published(helpdesk.answer), len(llm.requests)) == (None, 1)
 
-        chat.signal(helpdesk.approval, True)
-        chat.signal(helpdesk.approval, False)
+        chat.signal(Signal[bool]("approval:1.0.0"), True)
+        chat.signal(Signal[bool]("approval:1.0.1"), False)
         t.drain()
         assert [type(each.exception).__name__ for each in t.failures] == ["InternalServerError"]
         t.advance(hours=1)
@@ -287,8 +287,8 @@ def test_pydantic_ai_repeats_no_saved_call(llm: Llm, guide: Callable[[str], Any]
         t.drain()
         assert (refunded, len(llm.requests)) == ([], 1)
 
-        for is_allowed in (True, True, True, False):
-            assistant.assist.signal(assistant.approval, is_allowed, id=id)
+        for number, is_allowed in enumerate((True, True, True, False), 1):
+            assistant.assist.signal(Signal[bool](f"approval:1.{number}"), is_allowed, id=id)
         for _ in range(3):
             t.drain()
             t.advance(hours=1)

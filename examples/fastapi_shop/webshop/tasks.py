@@ -14,6 +14,6 @@ def create_invoice(ctx: Context, purchase_id: int) -> None:
     send_mail.enqueue(purchase.email, invoice.text)
 
 
-@jobs.job(retry_on=(ConnectionError,), backoff="1m")
+@jobs.job(backoff="1m")
 async def send_mail(to: str, text: str) -> None:
     print(f"To {to}: {text}", flush=True)  # call your mail provider here

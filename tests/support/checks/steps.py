@@ -32,5 +32,5 @@ def the_parent_gets_the_results(page: Any) -> None:
 
 def one_chat_answers_both(page: Any) -> None:
     with TestApp(page.app) as t:
-        assert page.send(7, "hello") == page.send(7, "anybody there?")
+        assert page.send(7, "hello", "first") == page.send(7, "anybody there?", "second")
         assert printed(t.drain) == ["answering hello", "answering anybody there?"]
