@@ -15,7 +15,7 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, chdir, closing
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
 from support.leaks import LeakWatch
+from support.recipes import Recipe
 from support.suites import DIALECTS
 from support.waiting import BOUND
 
@@ -317,6 +318,13 @@ def kill_kit(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
         return kit
 
     return make
+
+
+@pytest.fixture
+def recipe(database: Database, engine: sa.Engine, tmp_path: Path) -> Iterator[Recipe]:
+    """Runs the code of a page or an example under a real worker, with faults; see support/recipes.py."""
+    with chdir(tmp_path), ExitStack() as ending:
+        yield Recipe(database, engine, ending)
 
 
 # --- discipline ----------------------------------------------------------------------------------------------

@@ -1,0 +1,208 @@
+"""The code for Django, Flask, FastAPI and Celery in the guides and the examples, under a real worker with faults."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+
+import pytest
+
+from support.recipes import Recipe, every_fault
+from support.zygote import run_python
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.databases("sqlite", reason="the subject is the code of the pages, which use SQLite"),
+]
+
+
+def set_up_django(recipe: Recipe, project: str) -> None:
+    with Path(project, "settings.py").open("a") as settings:
+        settings.write(f"\nDATABASES['default']['NAME'] = {recipe.engine.url.database!r}\nALLOWED_HOSTS = ['*']")
+    Path("page.py").write_text("import django; django.setup()")
+    recipe.patch.setenv("DJANGO_SETTINGS_MODULE", f"{project}.settings")
+    recipe.script("from django.core.management import call_command; call_command('migrate')")
+    recipe.command = ["manage.py", "rowlock", "run"]
+
+
+@every_fault
+def test_the_django_guide_creates_each_group_once(recipe: Recipe, fault: str) -> None:
+    run_python("-m", "django", "startproject", "mysite", ".", folder=recipe.folder)
+    recipe.copy("django.md")
+    Path("shop/__init__.py").touch()
+    set_up_django(recipe, "mysite")
+    for point, call in (("welcome(", "signup.sign_up('ann')"), ("create_team(", "tasks.create_team.enqueue('Sales')")):
+        recipe.plan(fault, point)
+        recipe.script(f"from shop import signup, tasks; {call}")
+        recipe.finish()
+    recipe.plan("kill", "sign_up(bob")
+    recipe.script("from shop import signup; signup.sign_up('bob')", exits=-signal.SIGKILL)
+    assert recipe.finish() == {"succeeded": 2}
+    assert recipe.column("SELECT name FROM auth_group ORDER BY id") == ["Newcomers", "Sales"]
+    assert recipe.column("SELECT user_id FROM auth_user_groups") == recipe.column("SELECT id FROM auth_user")
+
+
+@every_fault
+def test_the_django_example_bills_once(recipe: Recipe, fault: str) -> None:
+    recipe.copy("django_shop")
+    set_up_django(recipe, "config")
+    recipe.script("""
+from django.test import RequestFactory
+from orders.views import place_order
+place_order(RequestFactory().post("/", {"email": "ann@example.org", "cents": 5}))
+""")
+    recipe.plan(fault, "create_invoice(", "request_payment(")
+    assert recipe.finish(waiting=1) == {"succeeded": 2, "pending": 1}
+    assert recipe.column("SELECT count(*) FROM orders_invoice") == [1]
+
+
+def test_a_long_django_task_survives_a_deploy(recipe: Recipe) -> None:
+    recipe.copy("django_shop")
+    Path("orders/tasks.py").write_text(
+        Path("orders/tasks.py").read_text()
+        + """
+from rowlock import Snooze, current_context
+from support.recipe_faults import printed
+
+@task(max_attempts=1)
+def export():
+    printed("exporting")
+    if current_context().stopping:
+        raise Snooze(0)
+"""
+    )
+    set_up_django(recipe, "config")
+    recipe.script("from orders.tasks import export; export.enqueue()")
+    recipe.plan("deploy", "exporting")
+    assert (recipe.finish(), len(recipe.effects("exporting"))) == ({"succeeded": 1}, 2)
+
+
+@every_fault
+def test_the_flask_guide_invoices_each_purchase(recipe: Recipe, fault: str) -> None:
+    recipe.copy("flask.md")
+    recipe.command = ["run", "page:create_app()"]
+    recipe.plan(fault, "send_invoice(")
+    recipe.script(
+        "site = create_app()\nwith site.app_context(): db.create_all()\nsite.test_client().post('/purchases')"
+    )
+    recipe.finish()
+    recipe.table.write("INSERT INTO purchase (id) VALUES (2)")
+    recipe.plan(fault, "mark_invoiced(")
+    recipe.script("site = create_app(); fulfil.enqueue(2)")
+    assert (recipe.finish(), recipe.column("SELECT invoiced FROM purchase")) == ({"succeeded": 3}, [True, True])
+
+
+@every_fault
+def test_the_flask_example_exports_each_post_once(recipe: Recipe, fault: str) -> None:
+    recipe.copy("flask_blog", "from blog import create_app, db")
+    recipe.command = ["run", "blog:create_app()"]
+    recipe.script("""
+site = create_app()
+with site.app_context(): db.create_all()
+site.test_client().post("/authors/ann/posts", data={"body": "Hi"})
+site.test_client().post("/authors/ann/exports")
+""")
+    recipe.plan(fault, "export_posts(")
+    assert (recipe.finish(), recipe.column("SELECT text FROM export")) == ({"succeeded": 1}, ["Your posts\n- Hi"])
+
+
+@every_fault
+def test_the_fastapi_guide_invoices_only_what_has_committed(recipe: Recipe, fault: str) -> None:
+    recipe.copy("fastapi.md")
+    recipe.command = ["run", "shop:jobs"]
+    recipe.plan("exception", "buy(", "send_again(")
+    recipe.script("""
+from shop import engine
+Purchase.metadata.create_all(engine)
+async_sessions.configure(bind=create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=NullPool))
+client = TestClient(api, raise_server_exceptions=False)
+paths = ["/purchases", "/purchases", "/purchases/1/invoice"]
+assert [client.post(path).status_code for path in paths] == [500, 200, 500]
+""")
+    recipe.plan(fault, "send_invoice(")
+    assert (recipe.finish(), recipe.column("SELECT invoiced FROM purchase")) == ({"succeeded": 1}, [True])
+
+
+@every_fault
+@pytest.mark.databases("postgresql", reason="the recipe uses asyncpg")
+def test_the_service_on_asyncpg_ships_its_parcel(recipe: Recipe, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    monkeypatch.setenv("DATABASE_URL", recipe.url.replace("+psycopg", ""))
+    recipe.copy("fastapi.md")
+    recipe.table.write("CREATE TABLE parcel (id serial, shipped boolean)")
+    recipe.app.queues.pause("default")
+    recipe.script("import service\nwith TestClient(service.api) as client: client.post('/parcels')")
+    recipe.app.queues.resume("default")
+    recipe.command = ["-m", "uvicorn", "service:api", "--port=0"]
+    recipe.plan(fault, "ship(")
+    assert (recipe.finish(), recipe.column("SELECT shipped FROM parcel")) == ({"succeeded": 1}, [True])
+
+
+def test_a_bound_session_rolls_back_with_its_request(recipe: Recipe) -> None:
+    endpoint = "def buy(session: BoundSession): send_invoice.enqueue(7)"
+    recipe.copy("transactions.md", f"from fastapi import FastAPI\napi = FastAPI()\n@api.post('/')\n{endpoint}")
+    request = "from fastapi.testclient import TestClient; TestClient(api).post('/')"
+    recipe.plan("exception", "buy(")
+    recipe.script(request, exits=1)
+    recipe.script(request)
+    assert recipe.finish() == {"succeeded": 1}
+
+
+@every_fault
+def test_the_fastapi_example_bills_once(recipe: Recipe, fault: str) -> None:
+    outage = """
+from contextlib import nullcontext
+import httpx
+from webshop.tasks import jobs as app
+
+@app.middleware
+def call_the_mail_provider(ctx):
+    if ctx.job.endswith("send_mail") and ctx.attempt == 1:
+        httpx.get("http://127.0.0.1:1/")
+    return nullcontext()
+"""
+    recipe.copy("fastapi_shop", outage)
+    recipe.script("""
+from fastapi.testclient import TestClient
+from webshop.api import Purchase, api, sessions
+Purchase.metadata.create_all(sessions.kw["bind"])
+for cents in (5, 1_000_000):
+    TestClient(api).post("/purchases", json={"email": "ann", "cents": cents})
+""")
+    recipe.plan(fault, "create_invoice(")
+    assert (recipe.finish(), recipe.column("SELECT count(*) FROM invoice")) == ({"succeeded": 2}, [1])
+
+
+def celery_worker(module: str) -> list[str]:
+    return ["-m", "celery", "-A", f"{module}:celery", "worker", "--concurrency=1"]
+
+
+@pytest.mark.parametrize("fault", ["kill", "deploy", "replay"])
+def test_a_celery_task_that_acks_late_is_not_lost(recipe: Recipe, fault: str) -> None:
+    recipe.copy("from-celery.md")
+    Path("page.py").write_text("")  # the page has three Celery applications
+    recipe.script(recipe.block("app.bind(session)"))
+    recipe.command = celery_worker("shop")
+    recipe.plan(fault, "invoice for order 7")
+    assert recipe.finish() == {"succeeded": 1}
+
+
+@pytest.mark.parametrize("fault", ["kill", "deploy", "replay"])
+def test_the_chord_of_the_celery_example_writes_its_invoice(recipe: Recipe, fault: str) -> None:
+    recipe.copy("celery_shop", "from celery_shop import *")
+    recipe.script("with Session(engine) as s, s.begin(): place_order(s, 'Ann', [('tea', 2), ('cup', 1)])")
+    recipe.command = celery_worker("celery_shop")
+    if fault == "replay":
+        recipe.plan("exception", "price(cup")
+        recipe.finish()
+        [member] = recipe.app.jobs.list(state="dead").items
+        recipe.app.jobs.replay(member.id)
+        recipe.finish()
+        assert recipe.effects("write_invoice(") == []
+        celery_id = json.loads(member.headers)["rowlock-task"]
+        checks = recipe.app.jobs.list(job="celery.chord_unlock", search=celery_id).items
+        recipe.app.jobs.rerun(max(job.id for job in checks))
+    else:
+        recipe.plan(fault, "price(cup", "write_invoice(")
+    recipe.wait_for("write_invoice(Ann)")
+    assert set(recipe.finish()) == {"succeeded"}

@@ -1,0 +1,452 @@
+"""The jobs and queue tables of the guides and the examples, under a real worker with faults."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Iterator
+from datetime import UTC, date, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from rowlock.errors import TransactionConflict
+from rowlock.store import schema
+from support.recipes import FAULTS, ROOT, Recipe, every_fault
+from support.zygote import run_python
+
+pytestmark = pytest.mark.databases("sqlite", reason="the subject is the code of the pages, which use SQLite")
+slow = pytest.mark.slow  # together, these take minutes
+
+
+class Partner(BaseHTTPRequestHandler):
+    """Answers the first message with a redirect, as during maintenance, and accepts the others."""
+
+    server: Any
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.keys.append(self.headers["Idempotency-Key"])
+        self.send_response_only(302 if len(self.server.keys) == 1 else 200)
+        self.send_header("Location", "/maintenance")
+        self.end_headers()
+
+    def do_GET(self) -> None:
+        self.send_response_only(200)
+        self.end_headers()
+
+
+@pytest.fixture
+def partner(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """The keys of the messages that a `Partner` has got."""
+    with HTTPServer(("127.0.0.1", 0), Partner) as server:
+        server.keys = []
+        for name in ("PARTNER_URL", "HOOK_URL"):
+            monkeypatch.setenv(name, f"http://127.0.0.1:{server.server_port}/")
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server.keys
+        server.shutdown()
+
+
+def miss_runs(recipe: Recipe, downtime: timedelta) -> None:
+    """Let the schedules look as if no worker had run for this long."""
+    recipe.until(lambda: recipe.column("SELECT id FROM rowlock_schedule WHERE job = 'shop.nightly_invoices'"))
+    recipe.stop()
+    since = datetime.now(UTC) - downtime
+    with recipe.engine.begin() as connection:
+        connection.execute(schema.schedule.update().values(cursor_at=since, next_at=since))
+
+
+@pytest.mark.parametrize("fault", ["deploy", "kill", "exception", "replay"])
+@pytest.mark.parametrize("source", ["outbox.md", "outbox.py"])
+def test_an_outbox_sends_until_it_is_accepted(recipe: Recipe, partner: list[str], source: str, fault: str) -> None:
+    if source == "outbox.md":
+        recipe.load(source, "from shop import *").notify_partner.enqueue(7)
+        recipe.plan(fault, "notify_partner(")
+    else:
+        shop = recipe.load(source)
+        with Session(recipe.engine) as session, session.begin():
+            shop.pay(session)
+        recipe.plan(fault, "forward(")
+    assert recipe.finish() == {"succeeded": 1}
+    assert len(partner) > 1
+    assert len(set(partner)) == 1
+    if source == "outbox.py":
+        assert recipe.column("SELECT count(*) FROM delivery") == [1]
+
+
+@slow
+@every_fault
+def test_a_nightly_job_keeps_its_date(recipe: Recipe, fault: str) -> None:
+    recipe.load("schedules.md")
+    miss_runs(recipe, timedelta(hours=25))
+    recipe.plan(fault, "invoices up to")
+    recipe.finish()
+    assert len(set(recipe.effects("invoices up to"))) == len(recipe.table.rows("shop.nightly_invoices"))
+
+
+@slow
+def test_a_job_that_is_replayed_after_its_batch_is_refused_loudly(recipe: Recipe) -> None:
+    shop = recipe.load("batches.md")
+    with shop.app.batch(then=shop.notify_owner) as batch:
+        job = shop.unpack.using(batch=batch).enqueue(10)
+    recipe.app.jobs.cancel(job.id)
+    recipe.wait_for("notify_owner(")
+    recipe.app.jobs.replay(job.id)
+    assert recipe.finish() == {"dead": 1, "succeeded": 1}
+    assert recipe.table.one("shop.unpack").error_class == "rowlock.errors.InvalidState"
+
+
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_job_adds_to_its_batch_once(recipe: Recipe, fault: str) -> None:
+    shop = recipe.load("batches.md")
+    with shop.app.batch(then=shop.notify_owner) as batch:
+        shop.unpack.using(batch=batch).enqueue(10)
+    recipe.plan(fault, "unpack(")
+    recipe.wait_for("notify_owner(")
+    recipe.finish()
+    assert recipe.table.states("shop.thumbnail") == {"succeeded": 2}
+
+
+@slow
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_originals_are_deleted_only_if_all_thumbnails_exist(recipe: Recipe, fault: str) -> None:
+    recipe.load("batches.md")
+    code = recipe.block("album=7")
+    recipe.script(code[code.index("with app.batch") :])
+    recipe.table.write("UPDATE rowlock_job SET max_attempts = 1")
+    recipe.plan(fault, "thumbnail(2")
+    recipe.wait_for("finish(")
+    assert len(recipe.effects("delete the originals")) == (1 if fault == "deploy" else 0)
+
+
+@pytest.mark.parametrize("call", ["urllib.request.urlopen", "requests.get"])
+def test_retry_on_covers_the_errors_of_a_real_client(recipe: Recipe, call: str) -> None:
+    client = f"""
+import {call.rpartition(".")[0]}
+
+@app.middleware
+def call_the_bank(ctx):
+    {call}("http://127.0.0.1:1/")
+"""
+    recipe.load("retries.md", client).refund.enqueue(7)
+    recipe.finish()
+    assert recipe.table.ends() == {"page.refund": ("dead", 5, "failed")}
+
+
+@slow
+def test_an_outage_is_retried_and_a_declined_card_is_not(recipe: Recipe) -> None:
+    shop = recipe.load("retries.md")
+    shop.charge.enqueue(7)
+    shop.record_payment.enqueue("declined")
+    for _ in range(2):
+        recipe.app.jobs.replay(state="dead")
+        recipe.finish()
+        assert recipe.table.ends() == {
+            "page.charge": ("dead", 10, "failed"),
+            "page.record_payment": ("dead", 1, "rejected"),
+        }
+
+
+PLAIN = {
+    "unique": ("unique-jobs.md", 2 * "send_invoice.using(key='invoice:9').enqueue(9);", "send_invoice(9)"),
+    "debounce": ("debounce.md", "on_save(7, 1); on_save(7, 2); on_save(7, 2)", "reindex(7, 2)"),
+    "backoff": ("retries.md", "notify_carrier.enqueue(7)", "notify_carrier(7)"),
+    "tenant": ("middleware.md", "tenant.set('acme'); report.enqueue()", "report for acme"),
+    "result": ("results.md", "bill.enqueue(7)", "bill(7)"),
+    "expiry": ("debounce.md", "send_code.enqueue(7)", "send_code(7)"),
+    "lock": ("locks.md", "ship.enqueue(7, 'vase')", "ship(7, vase)"),
+    "limit": ("limits.md", "export.enqueue(7)", "export(7)"),
+    "converter": ("payloads.md", "send.enqueue('ann', 'Welcome')", "Welcome to ['ann']"),
+    "from Celery": (
+        "celery-to-jobs.md",
+        """
+from celery import Celery
+from rowlock.celery import attach
+attach(celery := Celery(), App(engine))
+def old_task(order): ...
+celery.task(name="shop.send_reminder")(old_task).delay(7)
+""",
+        "send_reminder(7)",
+    ),
+}
+
+
+@slow
+@every_fault
+@pytest.mark.parametrize("name", PLAIN)
+def test_a_call_becomes_one_job_that_ends_with_its_effect(recipe: Recipe, name: str, fault: str) -> None:
+    source, call, effect = PLAIN[name]
+    recipe.copy(source)
+    recipe.script(call)
+    if name == "converter":
+        recipe.command = ["run", "shop2:app"]
+    if name == "from Celery":
+        recipe.add_for_workers("import celery, rowlock.celery; rowlock.celery.attach(celery.Celery(), app)")
+    recipe.plan(fault, effect)
+    assert recipe.finish() == {"succeeded": 1}
+    assert set(recipe.effects(effect[:7])) == {effect}
+    assert (len(recipe.effects(effect)) == 1) == (fault == "deploy")
+
+
+@slow
+@every_fault
+@pytest.mark.parametrize(("name", "arguments"), [("add_bonus", [7]), ("add_gift", [])])
+def test_a_transactional_job_writes_once(recipe: Recipe, name: str, arguments: list[int], fault: str) -> None:
+    getattr(recipe.load("transactions.md"), name).enqueue(*arguments)
+    recipe.plan(fault, f"{name}(")
+    assert set(recipe.finish()) == {"succeeded"}
+    assert recipe.column("SELECT cents FROM customer_order") == [0]
+
+
+AFTER_ENQUEUE = """
+from rowlock.model.job import ConfiguredJob
+
+def enqueue(*arguments, original=ConfiguredJob.enqueue):
+    return original(*arguments)
+
+ConfiguredJob.enqueue = enqueue
+"""
+CALLERS = {
+    "README": ("README.md", None, "orders"),
+    "tutorial": ("tutorial_shop", None, "orders"),
+    "session": ("transactions.md", "cents=1200", "customer_order"),
+    "sqlite3": ("transactions.md", "import sqlite3", "customer_order"),
+    "Peewee": ("transactions.md", "peewee", None),
+}
+
+
+@slow
+@pytest.mark.parametrize(("fault", "code"), [("kill", -signal.SIGKILL), ("deploy", -signal.SIGTERM), ("exception", 1)])
+@pytest.mark.parametrize("name", CALLERS)
+def test_a_caller_that_dies_leaves_neither_order_nor_job(recipe: Recipe, name: str, fault: str, code: int) -> None:
+    source, fragment, table = CALLERS[name]
+    recipe.copy(source, "from shop import app" + AFTER_ENQUEUE)
+    caller = recipe.block(fragment) if fragment else "import sys; sys.argv.append('vase'); import buy"
+    recipe.plan(fault, "enqueue(")
+    recipe.script(caller, exits=code)
+    assert recipe.table.rows() == []
+    recipe.script(caller)
+    recipe.wait_for("send_invoice(")
+    if table:
+        assert recipe.column(f"SELECT count(*) FROM {table}") == [1]
+
+
+@slow
+def test_replacing_a_job_never_loses_it(recipe: Recipe) -> None:
+    shop = recipe.load("transactions.md")
+
+    def replace(order: int) -> None:
+        with Session(shop.engine) as session, session.begin(), shop.app.bind(session):
+            shop.replace_invoice(order)
+
+    replace(1)
+    replace(1)
+    recipe.plan("exception", "replace_invoice(")
+    with pytest.raises(ConnectionError):
+        replace(1)
+    assert recipe.table.states() == {"cancelled": 1, "pending": 1}
+
+    recipe.plan("stall", "send_invoice(")
+    recipe.app.jobs.run_now(key="invoice:1")
+    recipe.wait_for("fault at send_invoice(")
+    with pytest.raises(TransactionConflict):
+        replace(1)
+    recipe.workers[-1].kill()
+    assert recipe.finish() == {"cancelled": 1, "succeeded": 1}
+
+
+@slow
+def test_a_detached_job_outlasts_its_killed_caller(recipe: Recipe) -> None:
+    recipe.copy("transactions.md", AFTER_ENQUEUE)
+    recipe.plan("kill", "enqueue(")
+    recipe.script(recipe.block("detached=True"), exits=-signal.SIGKILL)
+    assert recipe.finish() == {"succeeded": 1}
+
+
+def test_savepoints_on_sqlite_roll_back_and_work_beside_a_worker(recipe: Recipe) -> None:
+    shop = recipe.load("transactions.md")
+    with Session(shop.engine) as session:
+        with session.begin_nested():
+            shop.send_invoice.using(session).enqueue(1)
+        session.rollback()
+        assert recipe.table.rows() == []
+
+        session.get(shop.Order, 1)
+        shop.send_invoice.enqueue(2)
+        recipe.finish()
+        session.add(shop.Order(cents=1))
+        session.commit()
+
+
+async def test_savepoints_roll_back_with_aiosqlite(recipe: Recipe, async_engine: Any) -> None:
+    shop = recipe.load("transactions.md")
+    async with async_engine() as engine:
+        sa.event.listen(engine.sync_engine, "savepoint", shop.begin_first)
+        async with engine.connect() as connection, connection.begin_nested():
+            await shop.send_invoice.using(connection).aenqueue(1)
+    assert recipe.table.rows() == []
+
+
+@slow
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_row_from_sql_becomes_one_job(recipe: Recipe, fault: str) -> None:
+    recipe.load("from-sql.md", "from shop import *")
+    recipe.leased_table = "invoice_request"
+    recipe.table.write("INSERT INTO invoice_request (order_id) VALUES (7)")
+    recipe.plan(fault, "forward(")
+    recipe.wait_for("invoice for order 7")
+    assert (recipe.finish(), recipe.column("SELECT id FROM invoice_request")) == ({"succeeded": 1}, [])
+
+
+@slow
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_row_leaves_its_table_only_after_its_success(recipe: Recipe, fault: str) -> None:
+    recipe.copy("queue-tables.md")
+    recipe.command, recipe.leased_table = ["run", "mailer:app"], "mail_job"
+    Path("page.py").write_text("")  # its other queues need a server
+    recipe.script(recipe.block("import sqlite3"))
+    recipe.plan(fault, "to ann")
+    recipe.until(lambda: not recipe.column("SELECT id FROM mail_job"))
+    assert len(recipe.effects("to ann")) == (1 if fault == "deploy" else 2)
+
+
+@slow
+@pytest.mark.databases("postgresql", reason="Q5: row locks need a server")
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_dead_letter_and_a_status_column_lose_no_row(recipe: Recipe, fault: str) -> None:
+    page = recipe.load("queue-tables.md", "app = shop")
+    with recipe.engine.begin() as connection:
+        page.orders.create(connection)
+        page.tickets.create(connection)
+        page.ask(connection, "help")
+        for text in ("torn", "fine"):
+            page.print_poster.insert(text, connection=connection)
+    recipe.plan(fault, "answer(", "print_poster(")
+    recipe.until(lambda: recipe.column("SELECT kind FROM print_order") == ["failed"])
+    recipe.until(lambda: recipe.column("SELECT state FROM ticket") == ["closed"])
+    recipe.finish()
+
+
+@pytest.mark.databases("postgresql", reason="Q5: row locks need a server")
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_letter_keeps_its_message_id_and_shares_it_with_no_other(recipe: Recipe, fault: str) -> None:
+    mailer = recipe.load("mailer.py", "def post(message): print('posted', message['Message-ID'])")
+    recipe.plan(fault, "send(")
+    for letters in (1, 2):
+        recipe.table.write("DELETE FROM sent")  # as after a restore, the id 1 is free again
+        with Session(recipe.engine) as session, session.begin():
+            session.add(mailer.Letter(id=1, address="ann@example.org", subject="Welcome"))
+        recipe.until(lambda: recipe.column("SELECT letter FROM sent"))
+        assert len(set(recipe.effects("posted"))) == letters
+
+
+@slow
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_an_interrupted_video_is_transcoded_again(recipe: Recipe, fault: str) -> None:
+    recipe.load("transcoding.py")
+    recipe.table.write("INSERT INTO video (account, title, attempt) VALUES (7, 'Cat', 1)")
+    recipe.plan(fault, "account-7: Cat begins")
+    recipe.until(lambda: all(recipe.column("SELECT watchable_since FROM video")))
+    assert len(recipe.effects("encode(")) == 1
+
+
+@slow
+@every_fault
+def test_an_article_is_published_by_one_job(recipe: Recipe, fault: str) -> None:
+    page = recipe.load("articles", "from articles import *")
+    with Session(recipe.engine) as session, session.begin():
+        page.request_publication(session, page.write(session, "Now"))
+    recipe.plan(fault, "publish(")
+    recipe.finish()
+    assert recipe.table.states("articles.publish") == {"succeeded": 1}
+    assert recipe.column("SELECT published FROM article") == [True]
+
+
+@slow
+@pytest.mark.parametrize(("fault", "state"), [("kill", "dead"), ("deploy", "succeeded"), ("exception", "dead")])
+def test_only_a_digest_that_has_failed_can_be_requested_again(recipe: Recipe, fault: str, state: str) -> None:
+    page, day = recipe.load("digests.py"), date(2030, 1, 1)
+    page.request_digest(day)
+    recipe.plan(fault, "The digest")
+    assert (recipe.finish(), len(recipe.effects("The digest"))) == ({state: 1}, 1)
+    assert page.request_digest(day).created == (state == "dead")
+
+
+@slow
+def test_a_burst_that_ran_out_of_time_leaves_its_jobs_to_the_next_call(recipe: Recipe) -> None:
+    page = recipe.load("workers.md")
+    page.ship.enqueue_many(range(20))
+    recipe.script("""
+from contextlib import nullcontext
+from support.waiting import wait_until
+
+@app.middleware
+def outlast_the_timer(ctx):
+    if ctx.arguments["order"] == 0:
+        [timer] = [each for each in threading.enumerate() if isinstance(each, threading.Timer)]
+        timer.function()
+        wait_until(lambda: ctx.stopping)
+    return nullcontext()
+
+assert [lambda_handler(None, None) for _ in range(2)] == [{"done": False}, {"done": True}]
+""")
+    assert (recipe.table.states(), len(recipe.effects("ship("))) == ({"succeeded": 20}, 20)
+
+
+@pytest.mark.parametrize("place", ["args: [rowlock, migrate", "release: rowlock migrate"])
+def test_the_release_commands_let_a_worker_start_with_a_changed_schedule(recipe: Recipe, place: str) -> None:
+    guide = (ROOT / "docs/guides/production/deployment.md").read_text(encoding="utf-8")
+    arguments = [each.strip(',"]') for each in guide.partition(place)[2].splitlines()[0].strip(",").split()]
+    recipe.copy("tutorial_shop")
+    burst = ["run", "shop:app", "--burst"]
+    assert run_python(*burst, folder=recipe.folder).returncode == 0
+    Path("shop.py").write_text(Path("shop.py").read_text().replace("0 6 * * *", "30 7 * * *"))
+    for command in (["migrate", *arguments], burst):
+        done = run_python(*command, folder=recipe.folder)
+        assert done.returncode == 0, done.stderr
+
+
+@slow
+@pytest.mark.parametrize("fault", ["kill", "exception"])
+def test_retention_deletes_nothing_that_its_guard_has_not_released(recipe: Recipe, fault: str) -> None:
+    page = recipe.load("retention.md")
+    recipe.add_for_workers("from rowlock.features.retention import sweeper; sweeper.FIRST_S = 0")
+    old = [{"id": id, "status": "sent", "created_at": datetime.now(UTC) - timedelta(days=100)} for id in (1, 2)]
+    with recipe.engine.begin() as connection:
+        connection.execute(page.message.insert(), old)
+        connection.execute(page.receipt.insert(), old)
+    recipe.plan(fault, "remove_attachments(")
+    recipe.wait_for("fault at")
+    recipe.stop()
+    assert recipe.column("SELECT id FROM message ORDER BY id") == [1, 2]
+    assert sorted(recipe.column("SELECT id FROM receipt UNION ALL SELECT id FROM old_receipt")) == [1, 2]
+
+
+@slow
+def test_a_schedule_that_is_put_twice_runs_once(recipe: Recipe) -> None:
+    recipe.copy("schedules.md")
+    for _ in range(2):
+        recipe.script(recipe.block("schedules.put").partition("app.schedules.get")[0])
+    miss_runs(recipe, timedelta(hours=25))
+    recipe.plan("kill", "report(jp")
+    recipe.finish()
+    runs = [row.headers for row in recipe.table.rows("shop.report") if "jp" in row.payload]
+    assert len(runs) == len(set(runs)) > 0
+
+
+@slow
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_job_in_a_process_is_not_lost(recipe: Recipe, fault: str) -> None:
+    recipe.copy("jobs.md")
+    recipe.script("import videos; videos.encode.enqueue(7)")
+    recipe.command = ["run", "videos:app"]
+    recipe.plan("exception" if fault == "exception" else "stall", "encode(")
+    recipe.wait_for("fault at")
+    if fault != "exception":
+        recipe.workers[-1].signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
+    assert recipe.finish() == {"succeeded": 1}
