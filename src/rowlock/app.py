@@ -684,7 +684,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Raises:
             DatabaseError: A database is unreachable or unsupported, or its tables are too new.
-            NotMigrated: The upgrade is a breaking one, which only the command `rowlock migrate` applies.
+            NotMigrated: The upgrade is a breaking one, which only `rowlock migrate --allow-breaking` applies. Or the
+                tables have no recorded version, and other columns than this version's.
+            DatabaseUnavailable: Other transactions kept a table locked. `rowlock migrate --lock-wait` can wait longer.
         """
         made: dict[str, list[str]] = {}
         with SchemaFailures() as failures:

@@ -17,7 +17,7 @@ from rowlock.errors import DatabaseUnavailable, NotMigrated, TablesTooNew
 from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import meta, sequences
-from rowlock.store.migrations.migration import Migration
+from rowlock.store.migrations.migration import AddColumn, Migration
 from rowlock.worker.process import serve, startup
 from support.databases import Database
 from support.statements import all_statements
@@ -91,6 +91,19 @@ async def test_a_start_repairs_what_it_finds(app: App, ping: Any, dialect: str) 
         assert db.run(migrations.check) == []
     assert ping.enqueue().id > 500
     assert db.run(sequences.behind) == {}
+
+
+@pytest.mark.databases("postgresql", reason="S1: the others take the next id from the rows")
+async def test_no_id_is_reused_after_logical_replication_and_an_upgrade(
+    app: App, ping: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1
+    for pending in ((), (Migration("next", ()),)):
+        highest = ping.enqueue().id
+        execute(app.databases["default"], "SELECT setval(pg_get_serial_sequence('rowlock_job', 'id'), 1, false)")
+        monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, *pending))
+        await start(app)
+        assert ping.enqueue().id > highest
 
 
 @pytest.mark.sql
@@ -371,3 +384,18 @@ async def test_a_user_without_rights_is_told_how_to_migrate(enqueuers_url: str, 
         if engine.name == "postgresql":  # MySQL hides the other tables, so they are reported as missing
             with pytest.raises(NotMigrated, match="migrate --sql"):
                 app.databases["default"].run(migrations.check)
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no users")
+def test_a_user_without_ddl_rights_leaves_no_mark(app: App, enqueuers_url: str, dialect: str) -> None:
+    # contract: S1
+    db, user = app.databases["default"], sa.make_url(enqueuers_url).username
+    grantee = user if dialect == "postgresql" else f"{user}@localhost"
+    for table in schema.metadata.tables:
+        execute(db, f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {grantee}")
+    breaking = Migration("next", [AddColumn("rowlock_job", sa.Column("extra", sa.Integer))], breaking=True)
+    with closing(Store("default", enqueuers_url)) as newer, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, breaking))
+        with pytest.raises(NotMigrated, match="migrate --sql"):
+            newer.run(migrations.migrate, allow_breaking=True)
+    db.run(migrations.verify)

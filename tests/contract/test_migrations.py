@@ -105,6 +105,27 @@ def test_an_upgrade_can_skip_the_version_that_added_a_table(app: App, engine: sa
     assert app.databases["default"].run(migrations.check) == []
 
 
+@pytest.mark.parametrize("is_printed", [False, True])
+def test_a_backfill_can_use_a_new_table_and_its_dialect(
+    app: App, database: Database, engine: sa.Engine, release: Any, is_printed: bool
+) -> None:
+    # contract: S1
+    run(engine, "DROP TABLE rowlock_audit")
+    steps = [
+        Backfill("rowlock_audit", "actor = 'nobody'", "actor IS NULL"),
+        Backfill(JOB, "legacy = (SELECT count(*) FROM rowlock_audit)", lambda sql: f"{sql.quoted('legacy')} = 100"),
+    ]
+    release(Migration("audits", steps))
+    db = app.databases["default"]
+    if is_printed:
+        done = client(database, "\n".join(db.run(migrations.upgrade_script)))
+        assert done.returncode == 0, done.stderr
+    else:
+        app.migrate()
+    assert run(engine, "SELECT legacy FROM rowlock_job") == [(0,)] * 5
+    assert db.run(migrations.check) == []
+
+
 def test_a_migration_survives_a_kill_after_each_statement(
     app: App, database: Database, engine: sa.Engine, release: Any
 ) -> None:
@@ -299,12 +320,12 @@ def test_a_printed_upgrade_leaves_the_tables_as_migrate_does(
 
     install_old_tables()
     with commands(capsys, tmp_path) as cli:
-        before, script = contents(), cli("migrate", "printed:app", "--sql").out
+        before, script = contents(), cli("migrate", "printed:app", "--sql", "--allow-breaking").out
         assert contents() == before
         ping.enqueue()  # the script doesn't know this job
         assert client(database, script.replace("priority = 7", "typo = 7")).returncode
         assert run(engine, f"SELECT weight + legacy - id FROM {at}rowlock_job") == [(200,)] * 6  # it has stopped there
-        rest = client(database, cli("migrate", "printed:app", "--sql").out)
+        rest = client(database, cli("migrate", "printed:app", "--sql", "--allow-breaking").out)
         assert rest.returncode == 0, rest.stderr
         assert contents() == migrated
         assert client(database, script).returncode

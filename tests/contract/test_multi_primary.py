@@ -17,6 +17,7 @@ from rowlock import AdvisoryLock, App, Context, QueueTable, RowLock
 from rowlock.errors import StartRefused
 from rowlock.store import migrations
 from rowlock.store.dialects.mysql import server
+from rowlock.store.migrations.migration import AddColumn, Migration
 from support.own import CannotStart
 from support.urls import plain
 from support.waiting import in_threads, wait_until
@@ -174,6 +175,30 @@ def test_a_migration_goes_on_after_an_interruption(nodes: Nodes) -> None:  # con
 def test_without_a_cluster_an_operator_can_kill_a_migration(app_factory: Callable[..., App]) -> None:  # contract: V1
     with pytest.raises(sa.exc.OperationalError) as raised:
         migrate_with_an_interruption(app_factory(migrate=False))
+    assert server.code(raised.value) == 1317
+
+
+def add_a_migration(monkeypatch: pytest.MonkeyPatch) -> None:
+    later = Migration("next", [AddColumn("rowlock_job", sa.Column("extra", sa.Integer))])
+    monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, later))
+
+
+def test_a_step_goes_on_after_an_interruption(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: V1
+    with app_on(nodes[0]) as app:
+        app.migrate()
+        add_a_migration(monkeypatch)
+        migrate_with_an_interruption(app)
+        assert app.databases["default"].run(migrations.check) == []
+    assert nodes[0].execute("SELECT count(extra) FROM rowlock_job") == 0
+
+
+@pytest.mark.new_database
+@pytest.mark.databases("mariadb", reason="V1: the opposite case of Galera's")
+def test_without_a_cluster_an_operator_can_kill_a_step(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: V1
+    add_a_migration(monkeypatch)
+    with pytest.raises(sa.exc.OperationalError) as raised:
+        migrate_with_an_interruption(app)
     assert server.code(raised.value) == 1317
 
 

@@ -45,7 +45,7 @@ def test_waiting_work_survives_an_upgrade(
         for statement in (version / f"{dialect}.sql").read_text(encoding="utf-8").split(";\n\n"):
             conn.exec_driver_sql(statement)
     with closing(Database("default", database_url)) as store:
-        store.run(migrations.migrate)
+        store.run(migrations.migrate, allow_breaking=True)
         assert store.run(migrations.check) == [], ADVICE
 
     monkeypatch.setattr("rowlock.testing.databases._empty", lambda *_: None)  # keep the rows

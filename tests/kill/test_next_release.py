@@ -30,8 +30,17 @@ PROGRAM = f"""{INSTALL}
 @jobs.job(name="work", max_attempts=3, timeout=30, dedupe_for="1h")
 async def work(ctx: Context) -> None:
     note("ran", ctx)
-    await app.jobs.aget(ctx.id)  # the new release reads its column here
+    await app.jobs.aget(ctx.id)
     await asyncio.sleep(0.02)
+"""
+BUSY_PROGRAM = f"""{INSTALL}
+import time
+
+@jobs.job(name="work", max_attempts=1, timeout=30, transactional=True)
+def work(ctx: Context) -> None:
+    work.enqueue()
+    note("ran", ctx)
+    time.sleep(1.5 + ctx.id % 4 / 4)
 """
 ENQUEUER = """
 import importlib, itertools, os, signal, sys, time
@@ -185,7 +194,7 @@ def test_a_breaking_release_stops_the_old_workers(fleet: Fleet) -> None:  # cont
     fleet.stop(enqueuer)
 
     fleet.deploy(BREAKING)
-    fleet.migrate()
+    fleet.migrate("--allow-breaking")
     enqueuer = fleet.enqueuer()
     fleet.deploy(OLD)
     for old in (*workers, fleet.kit.start(), fleet.enqueuer()):
@@ -197,3 +206,29 @@ def test_a_breaking_release_stops_the_old_workers(fleet: Fleet) -> None:  # cont
     fleet.see_work(fleet.worker(), fleet.worker(), enqueuer)
     fleet.stop(enqueuer)
     fleet.approve_and_finish()
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite's transactions don't overlap")
+@pytest.mark.parametrize("remedy", ["lock wait", "pause"])
+def test_an_upgrade_gets_past_overlapping_transactions(
+    kill_kit: Callable[..., KillKit], database: Database, monkeypatch: pytest.MonkeyPatch, remedy: str
+) -> None:
+    # contract: S1
+    fleet = Fleet(kit := kill_kit(BUSY_PROGRAM, database, job={"workers": 4, "poll_ms": 50}), monkeypatch)
+    fleet.deploy(OLD)
+    worker = fleet.worker()
+    (kit.folder / "first.py").write_text(f"from {kit.name} import work\nwork.enqueue_many([None] * 8)")
+    assert kit.fork(str(kit.folder / "first.py")).wait() == 0
+    fleet.see_work(worker)
+
+    if remedy == "pause":
+        assert kit.fork("queues", "pause", "default", f"{kit.name}:app").wait() == 0
+        wait_until(lambda: not fleet.rows("state = 'running'"))
+        fleet.deploy(NEW)
+        fleet.migrate()
+        assert kit.fork("queues", "resume", "default", f"{kit.name}:app").wait() == 0
+    else:
+        fleet.deploy(NEW)
+        fleet.migrate("--lock-wait", "10s")
+    fleet.see_work(worker)
+    assert not fleet.rows("state = 'dead'")

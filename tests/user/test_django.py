@@ -78,6 +78,66 @@ def test_each_migration_has_a_django_migration() -> None:  # contract: G3
     assert len(list(Path(rowlock.__file__).parent.glob("django/migrations/0*.py"))) == len(MIGRATIONS)
 
 
+NEXT_RELEASE = """
+        import pytest
+        from django.core.management import CommandError
+        from upgrade import next_release
+        call_command("migrate", "rowlock", "zero", verbosity=0)  # so one of Rowlock's Django migrations is pending
+"""
+
+
+@pytest.mark.rest
+@pytest.mark.new_database
+def test_migrate_refuses_a_breaking_migration(database: Database, tmp_path: Path) -> None:  # contract: S1, G3
+    script = """
+        next_release.install(breaking=True)
+        with pytest.raises(CommandError, match="manage.py rowlock migrate --allow-breaking"):
+            call_command("migrate")
+        assert "rowlock_approval" not in connection.introspection.table_names()
+        call_command("rowlock", "migrate", "--allow-breaking")
+        call_command("migrate")
+        tasks.echo.enqueue("accepted")
+        """
+    Site(tmp_path, database.url).run(NEXT_RELEASE + script, migrate=True)
+
+
+@pytest.mark.rest
+def test_a_kept_test_database_gets_a_breaking_migration(tmp_path: Path) -> None:  # contract: S1, G4
+    script = """
+        from django.test.utils import setup_databases, setup_test_environment
+        from upgrade import next_release
+        setup_test_environment()
+        setup_databases(0, interactive=False, keepdb=True)
+        next_release.install(breaking=True)
+        setup_databases(0, interactive=False, keepdb=True)
+        connection.cursor().execute("SELECT approver FROM rowlock_job")
+        """
+    Site(tmp_path, f"sqlite:///{tmp_path}/real.db", settings="DB['TEST'] = {'NAME': 'kept.db'}").run(script)
+
+
+@pytest.mark.rest
+@pytest.mark.new_database
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="G3: on SQLite, an upgrade changes no setting")
+def test_an_upgrade_leaves_the_connection_as_it_was(database: Database, tmp_path: Path) -> None:  # contract: S1, G3
+    script = """
+        if connection.vendor == "postgresql":
+            connection.cursor().execute("SET lock_timeout = '7s'; SET statement_timeout = '77s'")
+            locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
+            state = f"SELECT current_setting('lock_timeout'), current_setting('statement_timeout'), ({locks})"
+            expected = ("7s", "77s", 0)
+        else:
+            connection.cursor().execute("SET lock_wait_timeout = 7, wait_timeout = 77")
+            state, expected = "SELECT @@lock_wait_timeout, @@wait_timeout, RELEASE_ALL_LOCKS()", (7, 77, 0)
+        next_release.install(breaking=False)
+        call_command("migrate")
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT approver FROM rowlock_job")
+            cursor.execute(state)
+            assert (found := cursor.fetchone()) == expected, found
+        """
+    Site(tmp_path, database.url).run(NEXT_RELEASE + script, migrate=True)
+
+
 @pytest.mark.rest
 def test_tables_that_do_not_fit_are_refused(tmp_path: Path) -> None:  # contract: S1, G3
     Site(tmp_path, f"sqlite:///{tmp_path}/real.db").run(

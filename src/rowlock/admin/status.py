@@ -15,7 +15,7 @@ from rowlock.admin.schemas.problems import merge_problems
 from rowlock.admin.schemas.scope import all_schemas
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.unreadable_rows import unreadable_rows
-from rowlock.errors import ArgumentError, DatabaseUnavailable
+from rowlock.errors import ArgumentError, DatabaseUnavailable, NotMigrated, TablesTooNew
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
@@ -23,6 +23,7 @@ from rowlock.model.validation import check_int, check_span
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick, pick_all
+from rowlock.store.migrations import verify_version
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.store.sql_context import with_lock_timeout
 from rowlock.worker.application import AppView
@@ -104,6 +105,7 @@ def database_status(
     keep: int | None = None,
 ) -> DatabaseStatus:
     """Diagnose one database. This only reads. `keep` cuts the queues and failure groups, as for `survey`."""
+    verify_version(conn, db)  # the diagnosis may work on tables that workers and enqueues refuse
     diagnosis = Diagnosis(conn, db, app, max_wait, keep)
     option = ("--database", db.name) if len(app.databases) > 1 else ()
     problems = [replace(each, command=each.command and each.command + option) for each in diagnosis.problems()]
@@ -130,10 +132,13 @@ def database_status(
 
 def unreadable(db: Database, error: Exception) -> Problem:
     """Return the problem of a database whose reading has raised this error."""
+    if isinstance(error, NotMigrated | TablesTooNew):
+        needed = "a migration" if isinstance(error, NotMigrated) else "a newer Rowlock"
+        return Problem(ProblemKind.UNREADABLE, f"Database {db.name!r} needs {needed}", str(error), database=db.name)
     if isinstance(error, DBAPIError) and db.dialect.errors.is_lock_timeout(error):
         advice = "Another session has locked one of its tables. Wait for that session, or end it."
     else:
-        advice = f"Check that it is reachable and migrated. The error was: {describe_error(error)}"
+        advice = f"Check that it is reachable. The error was: {describe_error(error)}"
     return Problem(ProblemKind.UNREADABLE, f"Database {db.name!r} can't be read", advice, database=db.name)
 
 

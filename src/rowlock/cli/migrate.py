@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import typer
 
@@ -35,6 +36,29 @@ Sql = Annotated[bool, typer.Option("--sql", help="Change nothing. Print the SQL 
 Only = Annotated[
     str | None, typer.Option("--database", "--schema", metavar="NAME", help="Only this database or listed schema.")
 ]
+AllowBreaking = Annotated[
+    bool,
+    typer.Option(
+        "--allow-breaking",
+        help="Also apply a breaking migration. Stop all processes of the older version first. You can't roll back.",
+    ),
+]
+LockWait = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DURATION",
+        help="How long each try of an upgrade waits for a table's lock, such as 5s. The default is 100ms on "
+        "PostgreSQL, 1s on MySQL and MariaDB, and at least 1m on SQLite. On a server, enqueues and workers wait "
+        "behind it, so stay below a third of your shortest lease, or pause the queues instead.",
+    ),
+]
+
+
+class _Upgrade(TypedDict):
+    """The options of an upgrade, whether it is applied or printed."""
+
+    allow_breaking: bool
+    lock_wait_s: float | None
 
 
 @exit_on_error
@@ -43,6 +67,8 @@ def migrate(
     *,
     check: Check = False,
     accept_schedules: Accept = False,
+    allow_breaking: AllowBreaking = False,
+    lock_wait: LockWait = None,
     sql: Sql = False,
     new_id: NewId = False,
     database: Only = None,
@@ -59,6 +85,8 @@ def migrate(
       rowlock migrate newsroom.main:app
       rowlock migrate newsroom.main:app --check
       rowlock migrate newsroom.main:app --accept-schedules
+      rowlock migrate newsroom.main:app --lock-wait 5s
+      rowlock migrate newsroom.main:app --allow-breaking
       rowlock migrate newsroom.main:app --new-id
       rowlock migrate newsroom.main:app --sql
     """
@@ -70,17 +98,18 @@ def migrate(
     _refuse_together(check=check, sql=sql, new_id=new_id, accept_schedules=accept_schedules)
     _refuse_together(sql=sql, json=json)
     _refuse_together(database=database is not None, accept_schedules=accept_schedules)
+    options = _Upgrade(allow_breaking=allow_breaking, lock_wait_s=_lock_wait_s(lock_wait))
     done: dict[str, list[str]] = {}
     with closing(application(app)) as loaded_app, SchemaFailures() as failures:
         databases = loaded_app.databases if database is None else {database: pick(loaded_app.databases, database)}
         if (new_id or sql) and len(databases) > 1:
             raise CommandError(f"There are several databases. Pass --database with one of {', '.join(databases)}.")
         if sql:
-            typer.echo("\n\n".join(_script(*databases.values())))
+            typer.echo("\n\n".join(_script(*databases.values(), options=options)))
             return
         for name, db in databases.items():
             with failures.of(db):
-                done[name], lines = _check(loaded_app, db) if check else _migrate(db, new_id=new_id)
+                done[name], lines = _check(loaded_app, db) if check else _migrate(db, options, new_id=new_id)
                 for line in [] if json else lines:
                     output.line(f"{name} ({where(db)}): {line}")
         accepted = _accepted(loaded_app) if accept_schedules else []
@@ -97,13 +126,24 @@ def migrate(
         raise typer.Exit(1)
 
 
-def _script(db: Database) -> list[str]:
+def _lock_wait_s(given: str | None) -> float | None:
+    from rowlock.errors import ArgumentError
+    from rowlock.model.durations import MILLISECOND
+    from rowlock.model.validation import check_span
+
+    if given is None:
+        return None
+    span = check_span(given, what="--lock-wait", low=MILLISECOND, high=timedelta(hours=1), error_class=ArgumentError)
+    return span.total_seconds()
+
+
+def _script(db: Database, *, options: _Upgrade) -> list[str]:
     """Return the parts of the script that upgrades a database, or creates its tables."""
     from rowlock.errors import DatabaseUnavailable, LoginRefused, MissingDriver
     from rowlock.store import migrations
 
     try:
-        upgrade = db.run(migrations.upgrade_script)
+        upgrade = db.run(migrations.upgrade_script, **options)
     except (DatabaseUnavailable, LoginRefused, MissingDriver) as error:
         output.note(f"warning: This SQL is for an empty database. To print an upgrade, Rowlock must connect. {error}")
         upgrade = None
@@ -119,11 +159,11 @@ def _check(loaded_app: App, db: Database) -> tuple[list[str], list[str]]:
     return problems, problems or ["nothing is missing"]
 
 
-def _migrate(db: Database, *, new_id: bool) -> tuple[list[str], list[str]]:
+def _migrate(db: Database, options: _Upgrade, *, new_id: bool) -> tuple[list[str], list[str]]:
     """Migrate a database. Return what was created, and the lines to print."""
     from rowlock.store import migrations
 
-    done = db.run(migrations.migrate, allow_breaking=True)
+    done = db.run(migrations.migrate, **options)
     if new_id:
         done.append(f"installation id {db.run(migrations.new_id)}")
     made = "Rowlock's tables" if "rowlock_job" in done else ", ".join(done)

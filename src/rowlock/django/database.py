@@ -145,11 +145,11 @@ class DjangoDatabase(Database):
         with self.joined() as conn, qualifying(conn, self), self.vendor.unicode(self.wrapper):
             return function(conn, self, *args, **kwargs)
 
-    def install(self) -> None:
+    def install(self, *, allow_breaking: bool) -> None:
         """Create or upgrade the tables on Django's connection, so that they have the same owner as Django's tables."""
         self.vendor.before_migration(self.wrapper)
         with django_errors(self.wrapper), qualifying(conn := self.borrow(), self):
-            migrations.migrate(conn, self, allow_breaking=True)
+            migrations.migrate(conn, self, allow_breaking=allow_breaking)
 
     @override
     def ambient_connection(self, *, always: bool, atomic: bool) -> AbstractContextManager[Connection | None]:

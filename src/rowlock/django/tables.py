@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.core.management.base import CommandError
 from django.db import connections
 
 from rowlock.django.application import get_app
 from rowlock.django.config import get_config, in_test_environment
 from rowlock.django.shared_database import SharedDatabase
+from rowlock.errors import DatabaseUnavailable, NotMigrated
 
 
 def install(_apps: object, schema_editor: Any) -> None:
@@ -42,5 +44,10 @@ def extend_flush(*, connection: Any, **_kwargs: object) -> None:
 
 
 def _install(alias: str) -> None:
-    if alias == get_config().database_alias():
-        get_app().database.install()
+    if alias != get_config().database_alias():
+        return
+    try:
+        # `--keepdb` can leave an older version's test database, but no older worker uses that.
+        get_app().database.install(allow_breaking=in_test_environment())
+    except (NotMigrated, DatabaseUnavailable) as error:
+        raise CommandError(str(error)) from error  # Django prints this without a traceback

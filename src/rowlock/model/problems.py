@@ -14,7 +14,7 @@ class ProblemKind(StrEnum):
     """The kinds of problem, in the order of a report: likely causes before their effects. Provisional."""
 
     UNREADABLE = "unreadable"
-    """A database or a queue table can't be read."""
+    """A database or a queue table can't be read, or Rowlock's tables need a migration or a newer version."""
     UNREADABLE_ROW = "unreadable_row"
     """Rows of one of Rowlock's own tables can't be decoded, and are skipped."""
     CHANGED_SCHEDULE = "changed_schedule"

@@ -188,7 +188,7 @@ class ConnectionDatabase(Database):
         except NotMigrated:
             if not self.dialect.catalog.transactional_ddl:  # creating the tables would commit the caller's transaction
                 raise
-            self.run(migrate)
+            self.run(migrate, allow_breaking=True)
         self.run(_empty)
 
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -39,10 +39,6 @@ from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str, uncached
 from rowlock.store.utc_datetime import Instant
 
-_HIDDEN = {"payload", "token", "handed_back", "wait_key", "hold", "suspicion", "nonce"}
-_SHOWN = [column for column in schema.job.c if column.name not in _HIDDEN]
-
-
 _PREFIX_LENGTH = 2_000
 _NO_WAIT = f"(SELECT count(*) FROM rowlock_step w WHERE w.job_id = id AND {IS_WAIT}) = 0"
 """The opposite of `HAS_WAIT`. PostgreSQL can scan all waits for each job in a NOT IN."""
@@ -102,6 +98,11 @@ class JobRecord:
     def is_compensating(self) -> bool:
         """Whether the job is pending only until its compensations have run."""
         return self.state is State.PENDING and self.compensation == Compensation.RUNNING
+
+
+_CONVERTED = {"timeout_ms", "checkpoint_at"}
+"""The columns from which `_record` computes fields of another name."""
+_SHOWN = [column for column in schema.job.c if column.name in {*JobRecord.__dataclass_fields__, *_CONVERTED}]
 
 
 @dataclass(frozen=True, slots=True)

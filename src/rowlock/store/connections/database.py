@@ -33,6 +33,7 @@ from rowlock.store.connections.worker_connections import WorkerConnections
 from rowlock.store.driver.interrupts import abort, cancellable, interrupt_in
 from rowlock.store.driver_errors import is_outage, translated, unavailable
 from rowlock.store.feature import StoreFeature
+from rowlock.store.migrations import blame_version
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.qualify import set_verbatim
 from rowlock.store.sql_context import SqlContext
@@ -251,6 +252,7 @@ class Database(SqlContext):
                 conn.invalidate()
                 if self.dialect.errors.is_read_only(error):
                     self.trust.note_read_only()
+            blame_version(conn, self, error)
             raise
 
     # --- transactions for application code ------------------------------------------------------------------

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.engine import Connection
 
+from rowlock.store.migrations import blame_version
 from rowlock.store.sql_context import SqlContext
 
 T = TypeVar("T")
@@ -163,9 +164,16 @@ class WriterThread:
 
     def _try(self, conn: Connection, task: _Task) -> tuple[Any, Exception | None]:
         try:
-            return task.function(conn, self._db, *task.args, **task.kwargs), None
+            return self._call(conn, task), None
         except Exception as error:  # noqa: BLE001 - re-raised in the caller
             return None, error
+
+    def _call(self, conn: Connection, task: _Task) -> Any:
+        try:
+            return task.function(conn, self._db, *task.args, **task.kwargs)
+        except Exception as error:
+            blame_version(conn, self._db, error)
+            raise
 
 
 def _answer(task: _Task, result: Any, error: BaseException | None) -> None:

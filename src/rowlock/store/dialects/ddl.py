@@ -69,6 +69,14 @@ class Ddl:
             definition += f" DEFAULT {self.now}"
         return definition
 
+    def added_column(self, column: Column[Any]) -> str:
+        """Return a column's definition for ADD COLUMN. The database must be able to add it without reading rows."""
+        return self.column(column)
+
+    def column_names(self, table: Table[Any]) -> set[str]:
+        """Return the names of a table's columns, including those that only this database has."""
+        return {column.name for column in table.columns}
+
     def shape(self, index: Index) -> tuple[str, str]:
         """Return an index's columns and WHERE condition. The columns are empty if this database skips the index."""
         return index.columns, index.where
@@ -154,6 +162,13 @@ class MySQLDdl(Ddl):
     max_key_length = 768
     """The max index key length in characters: InnoDB allows 3,072 bytes, and a character takes up to four."""
 
+    def column_names(self, table: Table[Any]) -> set[str]:
+        names = super().column_names(table)
+        names.update(definition.split()[0] for definition in table.info.get("mysql_columns", ()))
+        if self._has_long_key(table):
+            names.add("id")
+        return names
+
     def shape(self, index: Index) -> tuple[str, str]:
         return index.mysql or ("" if index.where else index.columns), ""
 
@@ -163,9 +178,12 @@ class MySQLDdl(Ddl):
     def _string(self, kind: Any) -> str:
         return "longtext" if isinstance(kind, Text) else f"varchar({kind.length})"
 
-    def _primary_key(self, table: Table[Any]) -> str:
+    def _has_long_key(self, table: Table[Any]) -> bool:
         lengths = [getattr(each.type, "length", 0) for each in table.primary_key if "mysql_type" not in each.info]
-        if any(length > self.max_key_length for length in lengths):
+        return any(length > self.max_key_length for length in lengths)
+
+    def _primary_key(self, table: Table[Any]) -> str:
+        if self._has_long_key(table):
             return f"id {self.identity}"  # the key is too long to index, so a unique index covers its hash
         return super()._primary_key(table)
 
@@ -205,9 +223,13 @@ class SQLiteDdl(Ddl):
                 f"{definition} CONSTRAINT {name}_is_time CHECK ({name} IS NULL OR {name} GLOB '{self.time_pattern}'"
                 f" AND {name} >= '0001' AND {seconds} IS strftime('%Y-%m-%d %H:%M:%S', {seconds}, '+0 days'))"
             )
-        if name in getattr(column.table, "info", {}).get("blobs", ()):  # a migration's column has no table
+        if name in column.table.info.get("blobs", ()):
             return definition
         return f"{definition} CHECK (typeof(\"{name}\") IN ('{self._type(column)}', 'null'))"
+
+    def added_column(self, column: Column[Any]) -> str:
+        # With a CHECK, SQLite would check all constraints of every row again, and lock out the writers meanwhile.
+        return super().column(column)
 
     def _type(self, column: Column[Any]) -> str:
         return "integer" if isinstance(column.type, Integer) else "text"

@@ -28,6 +28,10 @@ class ErrorsHooks(ABC):
     @abstractmethod
     def is_missing_table(self, error: BaseException) -> bool: ...
 
+    @abstractmethod
+    def is_missing_object(self, error: BaseException) -> bool:
+        """Return whether the statement names a table, a column or an index that doesn't exist."""
+
     def refusal(self, db: DialectContext, error: BaseException) -> str | None:
         """Return what the user must fix if the error is permanent, although the driver reports it like an outage."""
         return None

@@ -5,19 +5,21 @@ DDL that waits for a table lock blocks every later statement, so migrations use 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import ClassVar
 
 from sqlalchemy import Connection, text
+from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.store.dialects.connector import SILENCE_S
 from rowlock.store.types import DialectContext
 
 MAX_WAIT_S = 60
-"""How long a migration tries to get one lock."""
+"""How long a migration keeps trying to get one lock, unless a single try may wait longer."""
 
 
 class OnlineDdl:
@@ -25,15 +27,23 @@ class OnlineDdl:
 
     no_lock: ClassVar[str] = ""
     """The ALTER TABLE suffix that makes the statement fail instead of locking the table."""
-    script_start: ClassVar[tuple[str, ...]] = (".bail on", f".timeout {MAX_WAIT_S * 1000}")
-    """The first lines of a printed upgrade. They make the database's client stop at an error, and set its timeouts."""
+    lock_wait_s: ClassVar[float] = 0
+    """How long one try waits for a table's lock by default. On SQLite, a try has the connection's busy timeout."""
+
+    def script_start(self, lock_wait_s: float) -> list[str]:
+        """Return the first lines of a printed upgrade. They make the database's client stop at an error."""
+        return [".bail on", f".timeout {math.ceil(max(MAX_WAIT_S, lock_wait_s) * 1000)}"]
+
+    def limit_lock_wait(self, seconds: float) -> list[str]:
+        """Return the statements that set the lock timeout. Send them before each step, because a step may change it."""
+        return []
 
     @contextmanager
     def session(self, conn: Connection, db: DialectContext) -> Generator[None]:
         """Configure the connection for migrations, and keep other processes from migrating during the block."""
         yield
 
-    def back_off(self, conn: Connection) -> None:
+    def back_off(self, conn: Connection, lock_wait_s: float = 0) -> None:
         """Wait before the next try for a lock."""
 
     def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
@@ -52,7 +62,12 @@ class OnlineDdl:
 
 class _ServerOnlineDdl(OnlineDdl):
     settings: ClassVar[str]
+    read_settings: ClassVar[str]
+    restore_settings: ClassVar[str]
+    """Its parameters are the columns of `read_settings`."""
     try_lock: ClassVar[str]
+    unlock: ClassVar[str]
+    min_pause_s: ClassVar[float]
     sleep: ClassVar[str]
     """The SQL that pauses between retries. Sleeping on the server doesn't block the event loop."""
 
@@ -63,6 +78,7 @@ class _ServerOnlineDdl(OnlineDdl):
                 "Rowlock's tables need an upgrade, which can't run through a pooler or inside a transaction. Run "
                 "`rowlock migrate` with a direct URL to the server, and without the `pooler` setting."
             )
+        usual_settings = conn.exec_driver_sql(self.read_settings).mappings().one()
         try:
             conn.exec_driver_sql(self.settings)
             # Poll: CREATE INDEX CONCURRENTLY would deadlock with a statement that waits for the lock.
@@ -76,10 +92,16 @@ class _ServerOnlineDdl(OnlineDdl):
                 self.back_off(conn)
             yield
         finally:
-            conn.invalidate()  # the lock and the settings end with the session
+            if not conn.invalidated:
+                # Django's connection stays open, and runs the application's own migrations next.
+                with suppress(DBAPIError):
+                    conn.execute(text(self.restore_settings), dict(usual_settings))
+                    conn.execute(text(self.unlock), {"schema": db.schema})
+            conn.invalidate()  # whatever has failed, the lock and the settings end with the session
 
-    def back_off(self, conn: Connection) -> None:
-        conn.exec_driver_sql(self.sleep)
+    def back_off(self, conn: Connection, lock_wait_s: float = 0) -> None:
+        # The last try has blocked enqueues and lease renewals. They get at least as much time to catch up.
+        conn.exec_driver_sql(self.sleep.format(seconds=max(self.min_pause_s, lock_wait_s)))
 
     def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
         """Do nothing, because the migration doesn't block writers."""
@@ -88,10 +110,24 @@ class _ServerOnlineDdl(OnlineDdl):
 class PostgreSQLOnlineDdl(_ServerOnlineDdl):
     """Online DDL for PostgreSQL."""
 
-    settings = "SELECT set_config('lock_timeout', '100ms', false), set_config('statement_timeout', '0', false)"
-    try_lock = "SELECT pg_try_advisory_lock(782210346, hashtext(coalesce(CAST(:schema AS text), current_schema())))"
-    sleep = "SELECT pg_sleep(0.3)"
-    script_start = (r"\set ON_ERROR_STOP on", f"{settings};")
+    _key = "782210346, hashtext(coalesce(CAST(:schema AS text), current_schema()))"
+
+    lock_wait_s = 0.1
+    settings = "SET statement_timeout = 0"
+    read_settings = "SELECT current_setting('lock_timeout') AS locks, current_setting('statement_timeout') AS total"
+    restore_settings = (
+        "SELECT set_config('lock_timeout', :locks, false), set_config('statement_timeout', :total, false)"
+    )
+    try_lock = f"SELECT pg_try_advisory_lock({_key})"
+    unlock = f"SELECT pg_advisory_unlock({_key})"
+    min_pause_s = 0.3
+    sleep = "SELECT pg_sleep({seconds})"
+
+    def script_start(self, lock_wait_s: float) -> list[str]:
+        return [r"\set ON_ERROR_STOP on", f"{self.settings};"]
+
+    def limit_lock_wait(self, seconds: float) -> list[str]:
+        return [f"SET lock_timeout = '{math.ceil(seconds * 1000)}ms'"]
 
     def create_index(self, statement: str) -> list[str]:
         return self._concurrently(statement)
@@ -102,17 +138,29 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
     def _concurrently(self, statement: str) -> list[str]:
         # Concurrent index DDL waits for open transactions without blocking enqueues, so a long timeout is safe.
         concurrently = statement.replace(" INDEX ", " INDEX CONCURRENTLY ", 1)
-        return [f"SET lock_timeout = '{MAX_WAIT_S}s'", concurrently, self.settings]
+        return [*self.limit_lock_wait(MAX_WAIT_S), concurrently]
 
 
 class MySQLOnlineDdl(_ServerOnlineDdl):
-    """Online DDL for MySQL and MariaDB. One second is MySQL's minimum `lock_wait_timeout`."""
+    """Online DDL for MySQL and MariaDB. Their `lock_wait_timeout` is in whole seconds."""
+
+    _key = "CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32))"
 
     no_lock = ", LOCK=NONE"
-    settings = f"SET SESSION lock_wait_timeout = 1, SESSION wait_timeout = {SILENCE_S}"
-    try_lock = "SELECT GET_LOCK(CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32)), 0)"
-    sleep = "DO SLEEP(1)"
-    script_start = ("SET NAMES utf8mb4;", f"{settings};")  # MySQL stores the character set in each constraint
+    lock_wait_s = 1
+    settings = f"SET SESSION wait_timeout = {SILENCE_S}"
+    read_settings = "SELECT @@SESSION.lock_wait_timeout AS for_locks, @@SESSION.wait_timeout AS silence"
+    restore_settings = "SET SESSION lock_wait_timeout = :for_locks, SESSION wait_timeout = :silence"
+    try_lock = f"SELECT GET_LOCK({_key}, 0)"
+    unlock = f"DO RELEASE_LOCK({_key})"
+    min_pause_s = 1
+    sleep = "DO SLEEP({seconds})"
+
+    def script_start(self, lock_wait_s: float) -> list[str]:
+        return ["SET NAMES utf8mb4;", f"{self.settings};"]  # MySQL stores the character set in each constraint
+
+    def limit_lock_wait(self, seconds: float) -> list[str]:
+        return [f"SET SESSION lock_wait_timeout = {math.ceil(seconds)}"]
 
     def create_index(self, statement: str) -> list[str]:
         return [f"{statement} LOCK=NONE"]

@@ -9,7 +9,8 @@ from rowlock.store.sql_context import SqlContext
 
 COMPATIBLE, BREAKING = "migration:", "breaking:"
 """Prefixes of the migration rows. They tell an older Rowlock whether it can still use the database."""
-DONE = "done"
+BEGUN, DONE = "0 0", "done"
+"""A migration's first and last value. Until it is done, the value is its next step and the position in that step."""
 
 
 def read(conn: Connection, db: SqlContext) -> dict[str, str]:
@@ -26,3 +27,13 @@ def write(conn: Connection, db: SqlContext, name: str, value: str) -> None:
     """Insert or update a row."""
     statement = f"INSERT INTO rowlock_meta (name, value) VALUES (:name, :value) {db.dialect.or_update('name', 'value')}"
     conn.execute(text(statement), {"name": name, "value": value})
+
+
+def unmark(name: str) -> str:
+    """Return the statement that deletes a migration's row, unless it has recorded progress."""
+    return f"DELETE FROM rowlock_meta WHERE name = {literal(name)} AND value = '{BEGUN}'"
+
+
+def literal(name: str) -> str:
+    """Return a row's name as SQL."""
+    return "'" + name.replace("'", "''") + "'"

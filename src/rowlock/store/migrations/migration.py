@@ -7,19 +7,26 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy import Column, Connection, inspect, text
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
+from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.dialects.online_ddl import MAX_WAIT_S
 from rowlock.store.migrations import meta
 from rowlock.store.sql_context import SqlContext
+
+T = TypeVar("T")
+Sql = str | Callable[[Dialect], str]
+"""SQL that all databases understand, or a function that writes it for a dialect."""
+MAX_TRIES = 5
+"""Max tries of a statement that fails because another cluster node may be migrating at the same time."""
 
 
 @dataclass
@@ -55,33 +62,51 @@ class Migration:
         """The name of the `rowlock_meta` row that stores this migration's progress."""
         return (meta.BREAKING if self.breaking else meta.COMPATIBLE) + self.name
 
-    def apply(self, conn: Connection, db: SqlContext) -> bool:
+    def apply(self, conn: Connection, db: SqlContext, lock_wait_s: float) -> bool:
         """Run the remaining steps, inside `online_ddl.session`. Return False if another process finished them."""
-        online, deadline = db.dialect.catalog.online_ddl, time.monotonic() + MAX_WAIT_S
         while True:
-            try:
-                # SQLite has no session lock. There, this transaction keeps two processes from doing the same step.
-                with db.transaction(conn) if db.dialect.one_writer else nullcontext():
-                    if (progress := meta.read(conn, db).get(self.key)) == meta.DONE:
-                        return False
-                    progress = "0 0" if progress is None else self._advance(conn, db, progress)
-                    meta.write(conn, db, self.key, progress)
-            except DBAPIError as error:
-                busy = db.dialect.errors.is_transient(error)
-                if not busy or time.monotonic() > deadline:
-                    raise
-                online.back_off(conn)
-                continue
+            progress = with_retries(conn, db, self._run_next, lock_wait_s)
+            if progress is None:
+                return False
             if progress == meta.DONE:
                 return True
-            online.yield_to_writers(conn, db)
-            deadline = time.monotonic() + MAX_WAIT_S
+            db.dialect.catalog.online_ddl.yield_to_writers(conn, db)
+
+    def _run_next(self, conn: Connection, db: SqlContext) -> str | None:
+        """Run the next step or chunk, and return the recorded progress. Return None if it was done already."""
+        # SQLite has no session lock. There, this transaction keeps two processes from doing the same step.
+        with db.transaction(conn) if db.dialect.one_writer else nullcontext():
+            progress = meta.read(conn, db).get(self.key)
+            if progress == meta.DONE:
+                return None
+            progress = self._begin(conn, db) if progress is None else self._advance(conn, db, progress)
+            meta.write(conn, db, self.key, progress)
+            return progress
+
+    def _begin(self, conn: Connection, db: SqlContext) -> str:
+        """Mark the migration as begun, and run its first step. Remove the mark if that fails without a change.
+
+        The mark comes first, so that an older version never accepts tables that a killed process has changed. For the
+        same reason, the mark of an earlier run stays.
+        """
+        if not self.steps:
+            return meta.DONE
+        table = self.steps[0].table
+        before = parts(conn, db, table)
+        meta.write(conn, db, self.key, meta.BEGUN)
+        try:
+            return self._advance(conn, db, meta.BEGUN)
+        except Exception:
+            with suppress(DBAPIError):  # in doubt, the mark stays
+                if not conn.invalidated and parts(conn, db, table) == before:
+                    conn.exec_driver_sql(meta.unmark(self.key))
+            raise
 
     def _advance(self, conn: Connection, db: SqlContext, progress: str) -> str:
         step, position = map(int, progress.split())
         if step == len(self.steps):
             return meta.DONE
-        # Skip steps for missing tables. Those tables are created in their final form after the migrations.
+        # An upgrade that skips releases never creates a table that one of them added, and a later one dropped.
         exists = db.dialect.catalog.has_table(conn, db, self.steps[step].table)
         reached = self.steps[step].run(conn, db, position) if exists else None
         return f"{step + 1} 0" if reached is None else f"{step} {reached}"
@@ -98,7 +123,7 @@ class AddColumn(SchemaChange):
         if self.column.name in there:
             return []
         there.add(self.column.name)
-        return [_alter(db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.column(self.column)}")]
+        return [_alter(db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.added_column(self.column)}")]
 
 
 @dataclass
@@ -117,7 +142,7 @@ class DropColumn(SchemaChange):
 
 @dataclass
 class DropTable(SchemaChange):
-    """Drops a table. A new table needs a migration, but no step: it is created from `schema.py`, after the steps."""
+    """Drops a table. A new table needs a migration, but no step: it is created from `schema.py`, before the steps."""
 
     @override
     def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
@@ -129,12 +154,14 @@ class DropTable(SchemaChange):
 class Backfill(SchemaChange):
     """Updates the rows that match `where`, a range of ids at a time. An updated row must no longer match."""
 
-    assignments: str
-    where: str
+    assignments: Sql
+    where: Sql
     batch_size: int = 1_000
 
     @override
     def statements(self, conn: Connection, db: SqlContext, _there: set[str]) -> list[str]:
+        if not db.dialect.catalog.has_table(conn, db, self.table):  # the script creates it
+            return [self._update(db, "> 0")]
         updates, position = list[str](), 0
         while len(ids := self._page(conn, db, position)) == self.batch_size:
             updates.append(self._update(db, f"BETWEEN {position + 1} AND {ids[-1]}"))
@@ -153,7 +180,8 @@ class Backfill(SchemaChange):
         return conn.exec_driver_sql(page).scalars().all()
 
     def _update(self, db: SqlContext, ids: str) -> str:
-        return f"UPDATE {db.dialect.in_schema(db, self.table)} SET {self.assignments} WHERE id {ids} AND ({self.where})"
+        assignments, where = _written(self.assignments, db), _written(self.where, db)
+        return f"UPDATE {db.dialect.in_schema(db, self.table)} SET {assignments} WHERE id {ids} AND ({where})"
 
 
 @dataclass
@@ -190,6 +218,30 @@ class DropIndex(SchemaChange):
         return db.dialect.catalog.online_ddl.drop_index(db.dialect.in_schema(db, ""), self.table, self.name)
 
 
+def with_retries(
+    conn: Connection, db: SqlContext, work: Callable[[Connection, SqlContext], T], lock_wait_s: float
+) -> T:
+    """Run a part of an upgrade. Try again if it gets no lock in `lock_wait_s`, or if a cluster interrupts it."""
+    online = db.dialect.catalog.online_ddl
+    deadline = time.monotonic() + max(MAX_WAIT_S, lock_wait_s)
+    lost_races = 0
+    while True:
+        try:
+            for statement in online.limit_lock_wait(lock_wait_s):
+                conn.exec_driver_sql(statement)
+            return work(conn, db)
+        except DBAPIError as error:
+            if db.dialect.errors.is_transient(error):
+                if time.monotonic() >= deadline:
+                    raise
+                online.back_off(conn, lock_wait_s)
+            else:
+                lost_races += 1
+                if lost_races >= MAX_TRIES or not db.dialect.catalog.lost_migration_race(conn, db, error):
+                    raise
+                online.back_off(conn)
+
+
 def parts(conn: Connection, db: SqlContext, table: str) -> set[str]:
     """Return the names of a table and of its columns, indexes and constraints, or nothing if it doesn't exist."""
     if not db.dialect.catalog.has_table(conn, db, table):
@@ -201,3 +253,7 @@ def parts(conn: Connection, db: SqlContext, table: str) -> set[str]:
 
 def _alter(db: SqlContext, table: str, change: str) -> str:
     return f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.catalog.online_ddl.no_lock}"
+
+
+def _written(sql: Sql, db: SqlContext) -> str:
+    return sql if isinstance(sql, str) else sql(db.dialect)

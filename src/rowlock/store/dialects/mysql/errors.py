@@ -34,6 +34,9 @@ class MySQLErrors(ErrorsHooks):
             return isinstance(error, DBAPIError) and error.statement is not None
         return server.code(error) == server.MISSING_TABLE
 
+    def is_missing_object(self, error: BaseException) -> bool:
+        return server.code(error) in {server.MISSING_TABLE, server.MISSING_COLUMN, server.MISSING_INDEX}
+
     def is_failing(self, error: BaseException) -> bool:
         # A transaction that is too large must count as a failed attempt, or its job would be retried forever.
         return server.code(error) in server.OUTAGES - server.REPLICATION_FAILED

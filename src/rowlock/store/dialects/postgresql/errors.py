@@ -11,6 +11,7 @@ from rowlock.store.types import (
 )
 
 UNDEFINED_TABLE = "42P01"
+UNDEFINED_COLUMN = "42703"
 FAILED_TRANSACTION = "25P02"
 OUTAGE_CLASSES = ("08", "53", "57", "58")
 READ_ONLY = "25006"
@@ -37,6 +38,9 @@ class PostgreSQLErrors(ErrorsHooks):
 
     def is_missing_table(self, error: BaseException) -> bool:
         return self.code(error) == UNDEFINED_TABLE
+
+    def is_missing_object(self, error: BaseException) -> bool:
+        return self.code(error) in {UNDEFINED_TABLE, UNDEFINED_COLUMN}
 
     def is_failed_transaction(self, error: BaseException) -> bool:
         return self.code(error) == FAILED_TRANSACTION

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import ClassVar
 
@@ -25,6 +26,9 @@ class SQLiteErrors(ErrorsHooks):
 
     def is_missing_table(self, error: BaseException) -> bool:
         return "no such table: rowlock_" in str(driver_error(error))
+
+    def is_missing_object(self, error: BaseException) -> bool:
+        return bool(re.search("no such (table|column|index)|has no column named", str(driver_error(error))))
 
     def refusal(self, db: DialectContext, error: BaseException) -> str | None:
         name = self.code(error)

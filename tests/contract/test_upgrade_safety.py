@@ -1,0 +1,310 @@
+"""An upgrade beside open transactions, older processes, and tables of an unknown version (S1)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App
+from rowlock.errors import DatabaseError, DatabaseUnavailable, NotMigrated, TablesTooNew
+from rowlock.store import migrations, schema
+from rowlock.store.connections.database import Database as Store
+from rowlock.store.migrations import meta, migration
+from rowlock.store.migrations.migration import AddColumn, Backfill, Migration, SchemaChange
+from rowlock.testing import TestApp
+from support.cli import Result, commands
+from support.databases import Database
+from support.forks import KILLED, die_after, ended, forked
+from support.statements import all_statements
+from support.waiting import BOUND, wait_until
+
+pytestmark = [pytest.mark.rest, pytest.mark.new_database]
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no table locks")
+Cli = Callable[..., Result]
+JOB = "rowlock_job"
+ADD = AddColumn(JOB, sa.Column("extra", sa.Integer))
+TYPO = Backfill(JOB, "typo = 1", "priority > 0")
+
+
+@contextmanager
+def next_release(*steps: SchemaChange, breaking: bool = False) -> Iterator[None]:
+    """Be a version with one more migration during the block. It tries each lock only once."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, Migration("next", steps, breaking)))
+        patch.setattr(migration, "MAX_WAIT_S", 0)
+        yield
+
+
+@pytest.fixture
+def db(app: App, ping: Any) -> Store:
+    """The older version's database, with one job."""
+    ping.enqueue()
+    return app.databases["default"]
+
+
+@pytest.fixture
+def cli(
+    database: Database, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Cli]:
+    """Run a command, each time with a new application."""
+    (tmp_path / "upgraded.py").write_text(f"from rowlock import App\ndef create(): return App({database.url!r})\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ROWLOCK_APP", "upgraded:create()")
+    with commands(capsys, tmp_path) as run:
+        yield run
+
+
+def execute(db: Store, statement: str) -> None:
+    db.run(lambda conn, _: conn.exec_driver_sql(statement).close())
+
+
+def has_column(db: Store) -> bool:
+    return "extra" in db.run(migration.parts, JOB)
+
+
+@contextmanager
+def open_transaction(database: Database) -> Iterator[sa.Connection]:
+    with database.connect() as conn:
+        conn.exec_driver_sql("UPDATE rowlock_job SET priority = 5")
+        yield conn
+
+
+# --- busy tables ---
+
+
+@SERVERS
+def test_a_longer_lock_wait_outlasts_a_transaction(db: Store, database: Database, cli: Cli) -> None:
+    # contract: S1
+    sleep = "SELECT pg_sleep(0.3)" if database.dialect == "postgresql" else "DO SLEEP(1.3)"
+
+    def commit_after_the_default_wait(conn: sa.Connection) -> None:
+        wait_until(database.waiting)
+        conn.exec_driver_sql(sleep)
+        conn.commit()
+
+    with next_release(ADD), open_transaction(database) as conn, ThreadPoolExecutor() as threads:
+        advice = cli("migrate").sentence
+        assert "rowlock migrate --lock-wait" in advice
+        assert "rowlock queues pause" in advice
+        committing = threads.submit(commit_after_the_default_wait, conn)
+        with all_statements(database) as sent:
+            assert cli("migrate", "--lock-wait", "1m").code == 0
+        committing.result(BOUND)
+    assert sum("ADD COLUMN" in each for each in sent) == 1  # it has kept its place in the lock's queue
+    assert has_column(db)
+
+
+@SERVERS
+def test_writers_get_as_much_time_as_a_failed_try_has_blocked_them(db: Store, database: Database) -> None:
+    # contract: S1
+    with next_release(ADD), pytest.MonkeyPatch.context() as patch, all_statements(database) as sent:
+        patch.setattr(migration, "MAX_WAIT_S", BOUND)
+        with ThreadPoolExecutor() as threads, open_transaction(database):
+            migrating = threads.submit(db.run, migrations.migrate, lock_wait_s=1.1)
+            pauses = wait_until(lambda: re.findall(r"(?i)sleep\((.*?)\)", " ".join(sent)))
+        assert migrating.result() == ["migration next"]
+    assert float(pauses[0]) == 1.1
+
+
+def test_the_lock_wait_is_checked_and_printed(db: Store, dialect: str, cli: Cli) -> None:
+    # contract: S1
+    setting = {"sqlite": ".timeout 90000", "postgresql": "lock_timeout = '90000ms'"}.get(dialect, "wait_timeout = 90")
+    with next_release(ADD):
+        for bad in ("0", "soon", "2h"):  # PostgreSQL takes 0 for no limit
+            assert "--lock-wait" in cli("migrate", "--lock-wait", bad).sentence
+        assert setting in cli("migrate", "--sql", "--lock-wait", "90s").out.partition("ADD COLUMN")[0]
+    assert not has_column(db)
+
+
+@pytest.mark.databases("sqlite", reason="S1: the servers add a column without a constraint anyway")
+@pytest.mark.parametrize("kind", [schema.job.c.run_at.type, sa.Integer, sa.Text], ids=["time", "integer", "text"])
+def test_a_new_column_reads_no_row(db: Store, ping: Any, kind: Any) -> None:
+    # contract: S1
+    def instructions_to_add(conn: sa.Connection, db: Store, name: str) -> int:
+        raw, ticks = conn.connection.driver_connection, list[None]()
+        raw.set_progress_handler(lambda: ticks.append(None), 1)
+        AddColumn(JOB, sa.Column(name, kind)).run(conn, db, 0)
+        raw.set_progress_handler(None, 1)
+        return len(ticks)
+
+    with_one_job = db.run(instructions_to_add, "first")
+    ping.enqueue_many([None] * 500)
+    assert db.run(instructions_to_add, "second") < with_one_job + 500
+
+
+# --- breaking migrations ---
+
+
+def test_a_breaking_migration_needs_its_flag(db: Store, cli: Cli) -> None:
+    # contract: S1
+    command = "rowlock migrate --allow-breaking"
+    with next_release(ADD, breaking=True):
+        for options in ((), ("--accept-schedules",), ("--sql",)):
+            assert command in cli("migrate", *options).sentence
+        assert command in cli("migrate", "--check").out
+        assert command in cli("status").out
+    db.run(migrations.verify)
+    assert not has_column(db)
+    with next_release(ADD, breaking=True):
+        assert cli("migrate", "--allow-breaking").code == 0
+        assert cli("migrate").code == 0
+    assert has_column(db)
+
+
+def test_a_new_database_needs_no_flag(cli: Cli) -> None:
+    # contract: S1
+    with next_release(breaking=True):
+        assert [cli("migrate", *options).code for options in (["--sql"], [], ["--check"])] == [0, 0, 0]
+
+
+def test_the_kit_needs_no_flag(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: S1
+    with next_release(ADD, breaking=True), TestApp(app, engine=engine):
+        assert ping.enqueue().created
+
+
+@pytest.mark.databases("sqlite", reason="S1: a server's tables can't be upgraded inside a transaction")
+def test_the_kit_needs_no_flag_in_a_tests_transaction(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: S1
+    with next_release(ADD, breaking=True), engine.connect() as conn, TestApp(app, connection=conn):
+        assert ping.enqueue().created
+
+
+@pytest.mark.sql
+def test_the_older_version_starts_again_if_the_first_step_gets_no_lock(db: Store, database: Database) -> None:
+    # contract: S1
+    with (
+        next_release(ADD, breaking=True),
+        closing(Store("default", database.url, wait_ms=50)) as newer,
+        open_transaction(database),
+        pytest.raises(DatabaseUnavailable, match="--allow-breaking --lock-wait"),
+    ):
+        newer.run(migrations.migrate, allow_breaking=True)
+    db.run(migrations.verify_for_worker, thorough=True)
+
+
+def test_the_older_version_starts_again_if_the_first_step_is_wrong(db: Store) -> None:
+    # contract: S1
+    with next_release(TYPO, breaking=True), pytest.raises(DatabaseError, match="typo") as raised:
+        db.run(migrations.migrate, allow_breaking=True)
+    assert not isinstance(raised.value, NotMigrated)  # that would advise the command that has just failed
+    db.run(migrations.verify)
+
+
+class HalfDone(SchemaChange):
+    """A step whose second statement fails."""
+
+    def statements(self, *given: Any) -> list[str]:
+        return ADD.statements(*given) + TYPO.statements(*given)
+
+
+@SERVERS
+@pytest.mark.parametrize("steps", [[HalfDone(JOB)], [ADD, TYPO]], ids=["first step", "second step"])
+def test_the_older_version_stays_refused_after_a_change(db: Store, steps: list[SchemaChange]) -> None:
+    # contract: S1
+    for _ in range(2):  # the second run changes nothing
+        with next_release(*steps, breaking=True), pytest.raises(DatabaseError, match="typo"):
+            db.run(migrations.migrate, allow_breaking=True)
+        with pytest.raises(TablesTooNew):
+            db.run(migrations.verify)
+
+
+@SERVERS
+def test_the_mark_of_a_killed_run_stays(app: App, db: Store, database: Database) -> None:
+    # contract: S1
+    def migrate_and_die() -> None:
+        die_after(db.engine(), "^UPDATE rowlock_job")
+        db.run(migrations.migrate, allow_breaking=True)
+
+    app.close()
+    with next_release(Backfill(JOB, "priority = 7", "priority > 0"), breaking=True):
+        assert ended(forked(migrate_and_die)) == KILLED
+        with open_transaction(database), pytest.raises(DatabaseUnavailable, match="Both versions are refused"):
+            db.run(migrations.migrate, allow_breaking=True)
+    with pytest.raises(TablesTooNew):
+        db.run(migrations.verify)
+
+
+def test_a_printed_breaking_upgrade_says_how_to_remove_its_mark(db: Store, cli: Cli) -> None:
+    # contract: S1
+    with next_release(ADD, breaking=True):
+        script = cli("migrate", "--sql", "--allow-breaking").out
+    mark, way_back = re.findall(r"(?:^INSERT|(?<=^-- )DELETE).*", script, re.MULTILINE)
+    execute(db, mark)
+    with pytest.raises(TablesTooNew):
+        db.run(migrations.verify)
+    execute(db, way_back)
+    db.run(migrations.verify)
+
+
+# --- before the migration ---
+
+
+def test_status_reports_tables_of_another_version(app: App, cli: Cli) -> None:
+    # contract: S1 O8
+    with next_release(ADD, breaking=True):
+        [problem] = app.status().problems
+        assert (problem.kind, problem.needs_attention, cli("status").code) == ("unreadable", True, 1)
+        assert "'next'" in problem.advice
+        cli("migrate", "--allow-breaking")
+        assert not app.status().needs_attention
+    assert app.status().needs_attention
+
+
+def test_status_accepts_the_tables_after_a_roll_back(app: App) -> None:
+    # contract: S1 O8
+    with next_release(ADD):
+        assert app.status().needs_attention
+        app.migrate()
+    assert not app.status().needs_attention
+
+
+@pytest.mark.sql
+async def test_reads_name_the_migration_that_they_lack(app: App, db: Store, cli: Cli) -> None:
+    # contract: S1
+    execute(db, "ALTER TABLE rowlock_job DROP COLUMN claimed_by")
+    execute(db, "DROP TABLE rowlock_audit")
+    with pytest.raises(sa.exc.DBAPIError):  # no migration is pending, so none would help
+        app.jobs.list()
+    with next_release(AddColumn(JOB, sa.Column("claimed_by", sa.String(255)))):
+        for command in ("jobs list", "jobs show 1", "jobs explain 1", "audit", "queues pause default"):
+            assert "migration 'next'" in cli(*command.split()).sentence, command
+        with pytest.raises(NotMigrated):
+            await app.jobs.aget(1)
+    db.run(meta.write, "breaking:later", meta.DONE)
+    with pytest.raises(TablesTooNew):
+        app.jobs.list()
+    await app.aclose()
+
+
+# --- an empty version table ---
+
+
+@pytest.mark.sql
+def test_current_tables_without_a_version_are_accepted(app: App, db: Store) -> None:
+    # contract: S1
+    execute(db, "DELETE FROM rowlock_meta")
+    execute(db, "DROP TABLE rowlock_pause")  # an installation that was cut off
+    with next_release(breaking=True):
+        assert app.migrate() == {"default": ["rowlock_pause"]}
+        assert db.run(migrations.check) == []
+
+
+@pytest.mark.parametrize("change", ["DROP COLUMN claimed_by", "ADD COLUMN legacy integer"])
+def test_other_tables_without_a_version_are_refused(app: App, db: Store, cli: Cli, change: str) -> None:
+    # contract: S1
+    column = f"{JOB}.{change.split()[2]}"
+    execute(db, "DELETE FROM rowlock_meta")
+    execute(db, f"ALTER TABLE {JOB} {change}")
+    with pytest.raises(NotMigrated, match=column):
+        app.migrate()
+    for option in ("--sql", "--allow-breaking"):
+        assert column in cli("migrate", option).sentence
+    assert db.run(meta.read) == {}
