@@ -40,6 +40,14 @@ groups:
           summary: "A job in {{ $labels.job }}'s queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
           description: "`rowlock status` says why. Often the queue needs more workers."
 
+      # PostgreSQL only. Raise the 900 seconds if your backups or transactional jobs take longer.
+      - alert: RowlockOldTransaction
+        expr: max by (job, namespace, database) (rowlock_oldest_transaction_seconds) > 900
+        for: 5m
+        annotations:
+          summary: "Vacuum in {{ $labels.job }}'s database {{ $labels.database }} has been held back for {{ $value | humanizeDuration }}"
+          description: "Claims get slower with every job. End the old transaction. From 10,000 dead rows, `rowlock status` names its session, standby or slot."
+
       - alert: RowlockJobsFailed
         expr: max by (job, namespace, queue) (delta(rowlock_jobs{state=~"dead|blocked"}[10m])) > 0
         annotations:

@@ -1,16 +1,18 @@
-"""Vacuum comes however long the history is, and `status` names what holds it back (S5, O8)."""
+"""Vacuum comes however long the history is, and `status` names what holds it back (S5, O8, H6)."""
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import psycopg
 import pytest
+import sqlalchemy as sa
 
 from rowlock import App
+from rowlock.worker.process.endpoint import backlog
 from support.databases import Database
 from support.waiting import Signal, wait_until
 
@@ -18,6 +20,7 @@ pytestmark = [pytest.mark.rest, pytest.mark.databases("postgresql", reason="S5: 
 HISTORY = """
 INSERT INTO rowlock_job (job, fingerprint, payload, state, attempt, max_attempts, timeout_ms, finished_at)
 SELECT 'old', 'old', '{}', 'succeeded', 1, 3, 30000, now() FROM generate_series(1, %s)"""
+AGE = "rowlock_oldest_transaction_seconds"
 DEAD_ROWS = "SELECT n_dead_tup FROM pg_stat_user_tables WHERE relname = 'rowlock_job'"
 
 
@@ -103,3 +106,61 @@ def test_status_names_what_holds_back_vacuum(app: App, own_database: Database, h
             assert name in found["backlog"].advice
             assert "workers" not in found["backlog"].advice
         wait_until(lambda: list(problems()) == ["backlog"])
+
+
+@pytest.fixture
+def scrape(app: App, own_database: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], list[float]]]:
+    """Read a gauge as a role that can't see when the transactions of other roles began."""
+    monkeypatch.setattr(backlog, "FRESH_S", 3600)
+    run(own_database, "CREATE ROLE scraper LOGIN", "GRANT USAGE ON SCHEMA public TO scraper")
+    run(own_database, "GRANT SELECT ON ALL TABLES IN SCHEMA public TO scraper")
+    with closing(App(sa.make_url(own_database.url).set(username="scraper").render_as_string())) as scraped:
+        source = backlog.Backlog(scraped)
+
+        def read(name: str) -> list[float]:
+            source._count()
+            return [sample.value for metric in source.read() if metric.name == name for sample in metric.samples]
+
+        yield read
+    run(own_database, "DROP OWNED BY scraper", "DROP ROLE scraper")
+
+
+@pytest.mark.parametrize("holder", ["transaction", "prepared", "slot", "standby"])
+def test_a_gauge_has_the_age_of_what_holds_back_vacuum(scrape: Any, own_database: Database, holder: str) -> None:
+    # contract: H6
+    with holding(own_database, holder):
+        run(own_database, "SELECT txid_current()")
+        wait_until(lambda: scrape(AGE) > [0.3])
+    wait_until(lambda: scrape(AGE) == [0])
+
+
+def test_the_first_scrape_has_the_whole_age_of_a_visible_transaction(scrape: Any, own_database: Database) -> None:
+    # contract: H6
+    with psycopg.connect(own_database.url, user="scraper") as conn:
+        conn.execute("SELECT txid_current(), pg_sleep(0.2)")
+        assert scrape(AGE) >= [0.2]
+
+
+def test_harmless_transactions_have_no_age(scrape: Any, own_database: Database) -> None:  # contract: H6
+    with (
+        psycopg.connect(own_database.url, user="scraper") as without_snapshot,
+        psycopg.connect(own_database.url, user="scraper", dbname="postgres", autocommit=True) as elsewhere,
+    ):
+        without_snapshot.execute("SELECT 1")
+        elsewhere.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+
+        def age_of_a_new_transaction() -> list[float]:
+            with holding(own_database, "transaction"):
+                run(own_database, "SELECT txid_current()")
+                return scrape(AGE)
+
+        for _ in range(2):  # their ages don't add up
+            wait_until(lambda: age_of_a_new_transaction() == [0])
+
+
+def test_a_server_that_hides_its_sessions_is_not_down(scrape: Any, own_database: Database) -> None:  # contract: H6
+    run(own_database, "REVOKE SELECT ON pg_stat_activity FROM PUBLIC")
+    try:
+        assert (scrape(AGE), scrape("rowlock_database_up")) == ([], [1])
+    finally:
+        run(own_database, "GRANT SELECT ON pg_stat_activity TO PUBLIC")

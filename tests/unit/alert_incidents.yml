@@ -69,6 +69,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="RowlockCompensationsOutstanding", job="shop"}', value: 1}
 
+  - name: One application has a forgotten transaction, and another a backup of a quarter of an hour
+    interval: 1m
+    input_series:
+      - {series: 'rowlock_oldest_transaction_seconds{job="shop", instance="a"}', values: 0+60x40}
+      - {series: 'rowlock_oldest_transaction_seconds{job="shop", instance="web"}', values: 0+60x40}
+      - {series: 'rowlock_oldest_transaction_seconds{job="blog", instance="b"}', values: 0+60x16 0x23}
+    promql_expr_test:
+      - expr: *ever_fired
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="RowlockOldTransaction", job="shop"}', value: 1}
+
   - name: The database is read-only
     interval: 1m
     input_series:

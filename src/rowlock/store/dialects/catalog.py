@@ -5,13 +5,22 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.store.dialects.ddl import Ddl
 from rowlock.store.dialects.online_ddl import OnlineDdl
 from rowlock.store.types import DialectContext
+
+
+class VacuumHorizon(NamedTuple):
+    """The oldest state of the database that a transaction, a standby or a replication slot still needs."""
+
+    transaction_id: str | None
+    """Vacuum keeps the rows that have died since this transaction. None if nothing holds it back."""
+    age_s: float
+    """The age of the oldest transaction whose start the server shows, or 0."""
 
 
 class CatalogHooks(ABC):
@@ -70,6 +79,10 @@ class CatalogHooks(ABC):
 
     def vacuum_blocker(self, conn: Connection, tables: Sequence[str], min_age: timedelta) -> str | None:
         """Name what keeps vacuum from removing many dead rows of these tables, if anything does."""
+        return None
+
+    def vacuum_horizon(self, conn: Connection) -> VacuumHorizon | None:
+        """Return how far vacuum is held back, or None if this kind of database has no vacuum."""
         return None
 
     def lost_migration_race(self, conn: Connection, db: DialectContext, error: BaseException) -> bool:

@@ -10,30 +10,36 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import Dialect, DialectPart
-from rowlock.store.dialects.catalog import CatalogHooks
+from rowlock.store.dialects.catalog import CatalogHooks, VacuumHorizon
 from rowlock.store.dialects.ddl import VACUUM_THRESHOLD, Ddl, PostgreSQLDdl
 from rowlock.store.dialects.online_ddl import OnlineDdl, PostgreSQLOnlineDdl
 from rowlock.store.types import DialectContext, cached_text
 
 # Ask by name. Without sequential scans, PostgreSQL can take minutes to list the tables beside 1,000 schemas.
 _NAMED = "unnest(string_to_array(:tables, ',')) t"
-# Each new snapshot is as old as the oldest writer in any database, so on a tie that writer is the cause.
-# Slots, standbys and other roles' sessions show no time. They count if dead rows have outlived autovacuum's last run.
-_VACUUM_BLOCKER = text(f"""
-WITH holder(name, xids, since, own_xids) AS (
+# Whatever can hold back vacuum in this database. Slots, standbys and other roles' sessions show no time.
+_HOLDERS = """
+WITH holder(name, xid, since, own_xids) AS (
   SELECT format(CASE WHEN datid IS NULL THEN 'the standby of session %s' ELSE 'the transaction of session %s' END, pid)
          || coalesce(' (' || nullif(application_name, '') || ')', ''),
-         greatest(age(backend_xid), age(backend_xmin)), xact_start, age(backend_xid)
+         CASE WHEN age(backend_xid) > age(backend_xmin) THEN backend_xid ELSE coalesce(backend_xmin, backend_xid) END,
+         xact_start, age(backend_xid)
     FROM pg_stat_activity WHERE (datname = current_database() OR datid IS NULL OR backend_xid IS NOT NULL)
      AND pid <> pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
-  UNION ALL SELECT format('the replication slot %L', slot_name), age(xmin), NULL, NULL FROM pg_replication_slots
-  UNION ALL SELECT format('the prepared transaction %L', gid), age(transaction), prepared, age(transaction)
-    FROM pg_prepared_xacts)
+  UNION ALL SELECT format('the replication slot %L', slot_name), xmin, NULL, NULL FROM pg_replication_slots
+  UNION ALL SELECT format('the prepared transaction %L', gid), transaction, prepared, age(transaction)
+    FROM pg_prepared_xacts)"""
+_VACUUM_HORIZON = text(f"""{_HOLDERS}
+SELECT (SELECT CAST(xid AS text) FROM holder WHERE age(xid) > 0 ORDER BY age(xid) DESC LIMIT 1),
+       (SELECT greatest(0, extract(epoch FROM now() - min(since))) FROM holder WHERE xid IS NOT NULL)""")
+# Each new snapshot is as old as the oldest writer in any database, so on a tie that writer is the cause.
+# A holder without a time counts if dead rows have outlived autovacuum's last run.
+_VACUUM_BLOCKER = text(f"""{_HOLDERS}
 SELECT name FROM holder, pg_stat_user_tables
- WHERE relname = ANY(:tables) AND n_dead_tup >= {VACUUM_THRESHOLD} AND xids > 0
+ WHERE relname = ANY(:tables) AND n_dead_tup >= {VACUUM_THRESHOLD} AND age(xid) > 0
    AND coalesce(since < now() - CAST(:age AS interval),
-                xids >= 100 AND n_dead_tup - n_mod_since_analyze >= {VACUUM_THRESHOLD})
- ORDER BY xids DESC, own_xids DESC NULLS LAST LIMIT 1""")
+                age(xid) >= 100 AND n_dead_tup - n_mod_since_analyze >= {VACUUM_THRESHOLD})
+ ORDER BY age(xid) DESC, own_xids DESC NULLS LAST LIMIT 1""")
 
 
 class PostgreSQLCatalog(DialectPart, CatalogHooks):
@@ -76,6 +82,10 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
 
     def vacuum_blocker(self, conn: Connection, tables: Sequence[str], min_age: timedelta) -> str | None:
         return conn.scalar(_VACUUM_BLOCKER, {"tables": list(tables), "age": min_age})
+
+    def vacuum_horizon(self, conn: Connection) -> VacuumHorizon | None:
+        transaction_id, age_s = conn.execute(_VACUUM_HORIZON).one()
+        return VacuumHorizon(transaction_id, float(age_s))
 
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql("SET LOCAL lock_timeout = '60s'")

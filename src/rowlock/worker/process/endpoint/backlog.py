@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -11,6 +12,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.log import log
 from rowlock.model.settlement import Phase, State
@@ -42,6 +44,32 @@ class _Reading(NamedTuple):
     counts: list[Count]
     workers: int
     uncompensated: int
+    oldest_transaction_s: float | None = None
+
+
+class _OldestTransaction:
+    """The age of whatever holds back vacuum in one database.
+
+    The server shows no start for another role's transaction, a standby or a replication slot. Their age counts from
+    the first reading that has found vacuum held at the same transaction id.
+    """
+
+    def __init__(self) -> None:
+        self._transaction_id: str | None = None
+        self._first_seen_at = 0.0
+
+    def age_s(self, conn: Connection, db: Database) -> float | None:
+        """Return the age in seconds, or None if the database doesn't tell."""
+        try:
+            horizon = db.dialect.catalog.vacuum_horizon(conn)
+        except DBAPIError:  # a server that hides its sessions from this role isn't down
+            return None
+        if horizon is None:
+            return None
+        now = monotonic()
+        if horizon.transaction_id is None or horizon.transaction_id != self._transaction_id:
+            self._transaction_id, self._first_seen_at = horizon.transaction_id, now
+        return max(horizon.age_s, now - self._first_seen_at)
 
 
 class Backlog:
@@ -55,6 +83,7 @@ class Backlog:
         self._readings: dict[str, _Reading | None] = {}
         """The last reading of each database and tenant schema, or None if it has failed."""
         self._queues = queues_of(app)
+        self._oldest_transactions = defaultdict[str, _OldestTransaction](_OldestTransaction)
 
     def read(self) -> list[Metric]:
         """Return the last counts. A database that fails, or hasn't answered for a while, is reported as down."""
@@ -81,11 +110,13 @@ class Backlog:
         stopped = dict.fromkeys(live, 0)
         for name, each in readings.items():
             stopped[databases[name].declared_name] += each.uncompensated
+        ages = {name: age for name, each in readings.items() if (age := each.oldest_transaction_s) is not None}
         return [
             *metrics_of(found, queues),
             gauge("rowlock_database_up", "Whether the jobs of a database can be counted", "database", up),
             gauge("rowlock_workers", "Worker processes with a recent heartbeat", "database", live),
             gauge("rowlock_uncompensated_jobs", "Dead or blocked sagas", "database", stopped),
+            gauge("rowlock_oldest_transaction_seconds", "Age of what holds back vacuum", "database", ages),
             *_tenant_metrics([name for name in databases if name not in up], readings),
         ]
 
@@ -100,6 +131,8 @@ class Backlog:
         """Count in one database. Log a failure only once, because every scrape would repeat it."""
         try:
             reading = db.run(_read if db.tenant is None else with_lock_timeout(_read))
+            if db.tenant is None:
+                reading = reading._replace(oldest_transaction_s=db.run(self._oldest_transactions[db.name].age_s))
             for table in consumed_tables(self._app):
                 # An empty table reports 0, and an unreadable one nothing.
                 if table.database == db.name and (rows := db.run(table.counts, STATES)) is not None:
