@@ -6,13 +6,14 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
 from rowlock.worker.handler_processes.guard import _descendants
-from support.kill import is_gone
+from support.kill import is_gone, only_in_workers
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.databases("sqlite", reason="K8: the database has no part in it")
@@ -82,3 +83,41 @@ def work() -> None:
     outer = kit._add(command, None, fork=False)
     kit.wait_for("orphaned")
     wait_until(lambda: len(_descendants(outer.pid)) == 2, what=kit.story)  # the supervisor and its worker
+
+
+# contract: M6
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_that_reaches_the_subprocesses_first_spends_no_attempt(
+    kill_kit: Any, engine: sa.Engine, number: signal.Signals
+) -> None:
+    kit = kill_kit(
+        """
+import signal, subprocess
+from contextlib import suppress
+from rowlock.errors import StepFailed
+
+def run() -> None:
+    program = subprocess.Popen(["sleep", "60"], preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL))
+    note(program.pid)
+    raise subprocess.CalledProcessError(program.wait(), "sleep")
+
+def in_step(ctx: Context) -> None:
+    with suppress(StepFailed):
+        ctx.step("convert", run)
+
+jobs.job(name="thread", max_attempts=1, timeout=60)(run)
+jobs.job(name="process", max_attempts=1, timeout=60, executor="process")(run)
+jobs.job(name="step", max_attempts=1, timeout=60, executor="process")(in_step)
+""",
+        after=only_in_workers("from rowlock.worker.attempts import subprocesses\nsubprocesses.SIGNAL_WAIT_S *= 10"),
+    )
+    for job in kit.module.jobs.jobs:
+        job.enqueue()
+    worker = kit.start()
+    wait_until(lambda: len(kit.effects()) == 3, 60, kit.story)
+    for effect in kit.effects():
+        os.kill(int(effect.what), number)
+    time.sleep(0.2)
+    worker.signal(number)
+    assert worker.wait() == 0
+    assert [(job.state, job.attempt) for job in kit.module.app.jobs.list().items] == [("pending", 0)] * 3

@@ -21,6 +21,19 @@ with transaction.atomic():
     for number in range(200):
         tasks.count.enqueue(number)
 """
+WORKFLOW = """
+import time
+
+@task(max_attempts=1)
+def book_once():
+    def write():
+        Note.objects.create(text="booked")
+        Path("written").touch()
+        while not Path("restarted").exists():
+            time.sleep(0.05)
+
+    rowlock.current_context().transaction("book", write)
+"""
 
 
 def column(database: Database, query: str) -> list[str]:
@@ -69,3 +82,19 @@ def test_database_restart(own_server: OwnServer, own_database: Database, driver:
         own_server.restart()  # now the slots' connections are idle
         site.run('assert finished(tasks.write.enqueue("after")).status == "SUCCESSFUL"')
         assert "failed" not in column(own_database, "SELECT outcome FROM rowlock_attempt")
+
+
+@pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
+def test_a_restart_during_a_transaction_step_spends_no_attempt(
+    own_server: OwnServer, own_database: Database, driver: str, tmp_path: Path
+) -> None:  # contract: U4, G2
+    with Site(tmp_path, own_database.url, driver) as site:
+        with (site.folder / "shop/tasks.py").open("a", encoding="utf-8") as file:
+            file.write(WORKFLOW)
+        site.run("tasks.book_once.enqueue()", migrate=True)
+        site.worker()
+        wait_until((site.folder / "written").exists, 60)
+        own_server.restart()
+        (site.folder / "restarted").touch()
+        wait_until(lambda: column(own_database, "SELECT state FROM rowlock_job")[0] in {"succeeded", "dead"}, 60)
+        assert column(own_database, "SELECT text FROM shop_note") == ["booked"]

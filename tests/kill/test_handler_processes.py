@@ -14,6 +14,7 @@ import pytest
 import sqlalchemy as sa
 
 from support.kill import URL, is_gone, only_in_workers
+from support.proxy import Proxy
 from support.secured import secured
 from support.story import Table, all_on_sqlite, mostly_slow
 from support.waiting import wait_until
@@ -484,3 +485,23 @@ def encode(ctx: Context, video: int, *, size="small"):
     kit.start()
     assert ended(kit, engine).state == "succeeded"
     assert len(kit.effects("7 small")) == 1
+
+
+# contract: U4, V2
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V2: SQLite has no connection to lose")
+def test_an_outage_in_a_transaction_step_spends_no_attempt(kill_kit: Any, database_url: str) -> None:
+    kit = kill_kit("""
+@jobs.job(name="book", max_attempts=1, timeout=60, executor="process")
+def book(ctx: Context) -> None:
+    ctx.transaction("book", lambda: hold("middle", ctx))
+    note("booked")
+""")
+    kit.module.book.enqueue()
+    with Proxy(database_url) as proxy:
+        kit.start(url=proxy.url)
+        kit.wait_for("middle", timeout=60)
+        proxy.mode("reset")
+        proxy.mode("pass")
+        kit.release("middle")
+        kit.wait_for("booked")
+    assert [each.attempt for each in kit.effects("middle")] == [1, 1]

@@ -51,7 +51,7 @@ class HandlerTransaction:
     """The savepoint's name. It is always the same, so that drivers parse and prepare its statements only once."""
     has_session_locks = False
     in_doubt = False
-    """Whether the commit of a settlement was sent, and its outcome is unknown."""
+    """Whether the commit of a settlement or a step was sent, and its outcome is unknown."""
     joins = 0
     """The number of writes, such as enqueues, that have joined the transaction without being given a connection."""
     close_error: Exception | None = None

@@ -26,6 +26,10 @@ class Fact(Enum):
     """The job is a saga, or is about to become one."""
     DECIDED = auto()
     """The handler has ended with a step's failure that counts like `Dead`, such as a `SignalTimeout`."""
+    OUTAGE = auto()
+    """An outage has aborted a transaction."""
+    DISCONNECT = auto()
+    """A transaction has lost its connection. The worker's other connections tell whether that was an outage."""
 
 
 @dataclass(frozen=True, slots=True)

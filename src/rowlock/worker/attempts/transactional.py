@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Generator, Iterator, Sequence
-from concurrent.futures import CancelledError
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -19,15 +18,13 @@ from typing import Protocol
 from rowlock.errors import MissingDriver
 from rowlock.model.settlement import Cancelled, End, Interrupted, Raised, Returned, Settlement, is_outcome
 from rowlock.model.stop import StopLevel
-from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
-from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.driver import sockets
 from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
-from rowlock.worker.attempts import reports
+from rowlock.worker.attempts.aborts import Abort, cause_of_abort
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.side_writes import Watch, watching
 from rowlock.worker.attempts.states import AttemptState, Trigger
@@ -63,8 +60,8 @@ class TransactionalRun:
     _watch: Watch
     _settled: Sequence[Settlement] | None = None
     """The settlements that were committed together with the handler's work."""
-    _disconnect: BaseException | None = None
-    """The error of a lost connection, until `_judge_disconnect` finds out whether that was an outage."""
+    _aborted: Abort | None = None
+    """The abort of the transaction, until the worker knows whether it counts."""
     _failure: tuple[BaseException, End] | None = None
     """A failure to report after the rollback. Before it, a failure hook could block on the handler's locks."""
 
@@ -72,7 +69,6 @@ class TransactionalRun:
         self._attempt = attempt
         self._with_parts = {attempt, *attempt.parts}
         self._transactions = transactions
-        self._created_at = time.monotonic()
 
     def in_thread(self) -> None:
         """Run a sync handler, on its thread."""
@@ -90,10 +86,8 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
             if pause_s := self._failed(error):
                 time.sleep(pause_s)
-        if self._disconnect is not None:
-            with suppress(RuntimeError, TimeoutError, CancelledError):  # the event loop has stopped
-                checked = asyncio.run_coroutine_threadsafe(self._judge_disconnect(), attempt.owner.resources.loop)
-                checked.result(2 * self._transactions.health.timeout_s)
+        if self._aborted and self._aborted.counts(attempt, self._transactions.health.timeout_s):
+            self._count(self._aborted)
         self._report_failure()
 
     async def arun(self) -> None:
@@ -122,9 +116,9 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - no exception may reach the event loop
             if pause_s := self._failed(error):
                 await asyncio.sleep(pause_s)
-        if self._disconnect is not None:
-            with suppress(asyncio.CancelledError):  # the slot must be freed
-                await self._judge_disconnect()
+        with suppress(asyncio.CancelledError):  # the slot must be freed
+            if self._aborted and await self._aborted.acounts(attempt, self._transactions.health.timeout_s):
+                self._count(self._aborted)
         self._report_failure()
         self.on_loop()
 
@@ -145,18 +139,11 @@ class TransactionalRun:
         with watching(self._attempt.owner.db, self._attempt.spec.name, transaction) as self._watch:
             yield
 
-    async def _judge_disconnect(self) -> None:
-        """Count the attempt if only its own connection was lost. An outage also ends the worker's other ones."""
-        attempt, db, was_up = self._attempt, self._attempt.owner.db, False
-        error, self._disconnect = self._disconnect, None
-        with suppress(*DATABASE_FAILURES):
-            deadline = db.within(self._transactions.health.timeout_s)
-            was_up = await in_line(Line.SETTLE, db.aread(has_worked_since, self._created_at), deadline)
-        if error is not None and was_up and isinstance(attempt.end, Interrupted):
-            self._failure = error, Raised(error)
-            self._abort(Raised(error))
-        elif error is not None:
-            reports.log_undone(db, attempt.record, error)
+    def _count(self, abort: Abort) -> None:
+        """Fail the attempt after all, unless a later error has decided its outcome."""
+        if isinstance(self._attempt.end, Interrupted):
+            self._failure = abort.error, Raised(abort.error)
+            self._abort(Raised(abort.error))
 
     async def _asettle(self, transaction: HandlerTransaction, settlements: Sequence[Settlement]) -> None:
         conn = transaction.aconnection
@@ -230,18 +217,16 @@ class TransactionalRun:
     def _fail(self, error: BaseException, end: End) -> End:
         """Note a failure, and return the outcome. If an outage aborted the transaction, the attempt isn't counted."""
         transaction = self._attempt.transaction
-        if transaction is None or not isinstance(end, Raised) or not transaction.aborted_by_outage(error):
-            self._failure = error, end
-            return end
-        if transaction.is_disconnected and not transaction.in_doubt:
-            self._disconnect = error
-        else:
-            reports.log_undone(self._attempt.owner.db, self._attempt.record, error)
-        return Interrupted(started=True)
+        if transaction is not None and isinstance(end, Raised) and (cause := cause_of_abort(transaction, error)):
+            self._aborted = Abort(error, cause)
+            return Interrupted(started=True)
+        self._failure = error, end
+        return end
 
     def _report_failure(self) -> None:
-        if (failure := self._failure) is not None:
-            self._failure = None  # its traceback would form a reference cycle
+        failure = self._failure
+        self._failure = self._aborted = None  # their tracebacks would form reference cycles
+        if failure is not None:
             self._attempt.fail(*failure)
 
     def _abort(self, end: End | None) -> None:

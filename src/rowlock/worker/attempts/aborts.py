@@ -1,0 +1,66 @@
+"""Decide whether an outage has aborted a handler's transaction, so that the attempt isn't counted.
+
+Transactional handlers and `ctx.transaction` both follow this rule.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from rowlock.store.connections.engines import has_worked_since
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.lease_clock import monotonic
+from rowlock.worker.attempts import reports
+from rowlock.worker.attempts.running_job import Fact
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+
+if TYPE_CHECKING:
+    from rowlock.worker.attempts.attempt import Attempt
+
+
+def cause_of_abort(transaction: HandlerTransaction, error: BaseException) -> Fact | None:
+    """Return `OUTAGE` or `DISCONNECT`, or None if the error is the handler's own failure."""
+    if not transaction.aborted_by_outage(error):
+        return None
+    if transaction.is_disconnected and not transaction.in_doubt:
+        return Fact.DISCONNECT
+    return Fact.OUTAGE
+
+
+@dataclass(frozen=True, slots=True)
+class Abort:
+    """An error for which `cause_of_abort` has found a cause."""
+
+    error: BaseException
+    cause: Fact
+
+    def counts(self, attempt: Attempt, timeout_s: float) -> bool:
+        """`acounts` for the thread of a sync handler."""
+        try:
+            asked = asyncio.run_coroutine_threadsafe(self.acounts(attempt, timeout_s), attempt.owner.resources.loop)
+            return asked.result(2 * timeout_s)
+        except (RuntimeError, TimeoutError, CancelledError):  # the event loop has stopped
+            return False
+
+    async def acounts(self, attempt: Attempt, timeout_s: float) -> bool:
+        """Return whether the attempt has failed, because only its own connection was lost. Otherwise log the outage."""
+        if self.cause is Fact.DISCONNECT and await _server_stayed_up(attempt, timeout_s):
+            return True
+        reports.log_undone(attempt.owner.db, attempt.record, self.error)
+        return False
+
+
+async def _server_stayed_up(attempt: Attempt, timeout_s: float) -> bool:
+    """Return whether a connection from before the attempt still works. An outage would have ended that one, too."""
+    assert attempt.begun is not None
+    db, age_s = attempt.owner.db, monotonic() - attempt.begun
+    begun = time.monotonic() - age_s  # pools don't use the clock of leases
+    with suppress(*DATABASE_FAILURES):
+        return await in_line(Line.SETTLE, db.aread(has_worked_since, begun), db.within(timeout_s))
+    return False
