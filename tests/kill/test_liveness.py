@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,6 +16,7 @@ from rowlock import App
 from rowlock.store.workers import write_alive
 from rowlock.worker import liveness, this_process
 from support.databases import Database
+from support.kill import only_in_workers
 from support.live import Live
 from support.waiting import wait_until_async
 
@@ -63,3 +66,28 @@ async def test_a_worker_with_a_hidden_pid_is_not_considered_dead(
     async with live.worker():
         await wait_until_async(lambda: live.app.health()["loops"]["heartbeat"]["beat"])
         assert hidden in {worker.name for worker in live.app.workers.list()}
+
+
+# contract: K9
+def test_a_worker_that_its_first_job_kills_is_found_by_its_successor(kill_kit: Any, database: Database) -> None:
+    late_heartbeat = """
+from rowlock.worker.maintenance.heartbeat import HeartbeatWriter
+
+async def work_late(self, work=HeartbeatWriter.work):
+    await asyncio.sleep(0.5)
+    return await work(self)
+
+HeartbeatWriter.work = work_late
+"""
+    program = """
+@jobs.job(name="crash", max_attempts=2, timeout=500, lease=600)
+def crash(ctx: Context) -> None:
+    if ctx.attempt == 1:
+        os.kill(os.getpid(), 9)
+    note("again")
+"""
+    kit = kill_kit(program, after=only_in_workers(late_heartbeat), beside=True)
+    kit.module.crash.enqueue()
+    assert kit.start().wait() == -signal.SIGKILL
+    kit.start()
+    kit.wait_for("again", timeout=60)

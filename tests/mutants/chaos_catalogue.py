@@ -111,7 +111,8 @@ BUGS: list[Mutant] = [
         "steps: a transaction commits before its checkpoint",
         Change(
             f"{FEATURES}/steps/runner.py",
-            "            transaction.run(sql.save, self._running.record, step)\n            transaction.commit()\n",
+            "            transaction.run(sql.save, self._running.record, step)\n"
+            "            transaction.in_doubt = True\n            transaction.commit()\n",
             "            transaction.commit()\n            self._db.run(sql.save, self._running.record, step)\n",
         ),
     ),

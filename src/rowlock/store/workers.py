@@ -19,7 +19,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.row_format import RowFormat
-from rowlock.store.sql_context import SqlContext, database_now, now_in_sql
+from rowlock.store.sql_context import SqlContext, database_now
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=150)
 """A worker without a heartbeat for this long is considered dead or disconnected."""
@@ -69,18 +69,20 @@ def write_alive(
     hangs: bool = False,
     tenants: Collection[str] = (),
 ) -> None:
-    """Write this worker's heartbeat. If it `hangs`, write one that has timed out."""
-    table, seen_at = schema.worker, database_now(conn, db) - HEARTBEAT_TIMEOUT if hangs else now_in_sql(db)
+    """Write this worker's heartbeat. If it `hangs`, write one that has timed out.
+
+    This takes one statement, because a worker's first claim waits for it.
+    """
+    now = db.dialect.callers_now(db)
+    age_ms = HEARTBEAT_TIMEOUT // timedelta(milliseconds=1) if hangs else 0
+    seen_at = db.dialect.plus_ms(now, str(-age_ms))
     identity = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
     identity |= {"command": command, "node": node, "tenants": ",".join(tenants) or None}
-    alive = identity | {"seen_at": seen_at, "ended_at": None}
-    if not conn.execute(table.update().where(table.c.name == name).values(alive)).rowcount:
-        new = (
-            "INSERT INTO rowlock_worker"
-            " (name, pid_namespace, version, command, node, queues, tenants, started_at, seen_at)"
-            " VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :tenants, :now, :now)"
-        )
-        db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(database_now(conn, db)), **identity})
+    upsert = f"""
+INSERT INTO rowlock_worker (name, pid_namespace, version, command, node, queues, tenants, started_at, seen_at, ended_at)
+VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :tenants, {now}, {seen_at}, NULL)
+{db.dialect.or_update("name", *identity, "seen_at", "ended_at")}"""
+    conn.execute(text(upsert), {"name": name, **identity, **db.now_params()})
 
 
 def in_namespace(conn: Connection, _db: SqlContext, pid_namespace: str) -> list[str]:

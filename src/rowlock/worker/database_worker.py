@@ -70,6 +70,7 @@ class DatabaseWorker:
         self._handling = TransactionSlots(db, ServiceHealth(self.outage, beat), handlers)
         self.outage.writes_wait = self._handling.writes_wait
         self.outage.on_recovery = lambda: resources.threads.call(self.wake)
+        self.outage.call_on_loop = resources.threads.call
         self.producers: list[Producer] = []
         self._job_claimers: dict[Producer, JobClaimer] = {}
         self.renewal_services: list[RenewalService] = []
@@ -81,6 +82,7 @@ class DatabaseWorker:
             self._heartbeat = HeartbeatWriter(
                 db, health, slots, registry.command, resources, tenants=group.tenants, on_too_new=self._on_too_new
             )
+            group.has_tried_heartbeat = self._heartbeat.has_tried
         self._serving: list[Service] = [] if self._heartbeat is None else [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.wakes[db] = self._wake
@@ -105,6 +107,8 @@ class DatabaseWorker:
             service.limiter = group.limiters.get(db.name)
         for consumer, sizes in consumers.items():
             self._serve_consumer(consumer, sizes)
+        for producer in self.producers:
+            producer.has_tried_heartbeat = group.has_tried_heartbeat
         claimers = (producer.claimer for producer in self.producers)
         self.doubts = [each.doubts for each in claimers if isinstance(each, LeaseClaimer) and each.doubts]
 

@@ -50,6 +50,8 @@ class SchemaGroup:
         self.tenants = [app.databases[name] for name in tenants if app.databases[name].main is db]
         self.can_renew: Callable[[], bool] = lambda: True
         """Returns whether the connection for the renewals of all schemas is open."""
+        self.has_tried_heartbeat: Callable[[], bool] = lambda: True
+        """Returns whether the first heartbeat, which counts for all schemas, was written or has failed."""
         self.is_slow: Callable[[], bool] = lambda: False
         """Returns whether the main schema's poll is late."""
         self.pollers: list[TenantPoller] = []

@@ -71,7 +71,6 @@ def early():
 def a_task_that_was_lost_with_its_worker_fails():
     worker, result = start_worker(), early.delay()
     noted("began")
-    until(lambda: not app or app.workers.list())  # K9: without a heartbeat, the task waits for its lease
     worker.kill()
     start_worker()
     return outcome(result) if app and until(result.ready, 120) else result.state

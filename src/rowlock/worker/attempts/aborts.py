@@ -10,18 +10,16 @@ import time
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.lease_clock import monotonic
+from rowlock.store.types import Claimed
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.running_job import Fact
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
-
-if TYPE_CHECKING:
-    from rowlock.worker.attempts.attempt import Attempt
 
 
 def cause_of_abort(transaction: HandlerTransaction, error: BaseException) -> Fact | None:
@@ -39,28 +37,29 @@ class Abort:
 
     error: BaseException
     cause: Fact
+    db: Database
+    record: Claimed
+    begun: float
+    """When the handler started, by the clock of leases."""
 
-    def counts(self, attempt: Attempt, timeout_s: float) -> bool:
-        """`acounts` for the thread of a sync handler."""
+    def counts(self, loop: asyncio.AbstractEventLoop, timeout_s: float) -> bool:
+        """Run `acounts` on the worker's loop, from the thread of a sync handler."""
         try:
-            asked = asyncio.run_coroutine_threadsafe(self.acounts(attempt, timeout_s), attempt.owner.resources.loop)
-            return asked.result(2 * timeout_s)
+            return asyncio.run_coroutine_threadsafe(self.acounts(timeout_s), loop).result(2 * timeout_s)
         except (RuntimeError, TimeoutError, CancelledError):  # the event loop has stopped
             return False
 
-    async def acounts(self, attempt: Attempt, timeout_s: float) -> bool:
+    async def acounts(self, timeout_s: float) -> bool:
         """Return whether the attempt has failed, because only its own connection was lost. Otherwise log the outage."""
-        if self.cause is Fact.DISCONNECT and await _server_stayed_up(attempt, timeout_s):
+        if self.cause is Fact.DISCONNECT and await self._server_stayed_up(timeout_s):
             return True
-        reports.log_undone(attempt.owner.db, attempt.record, self.error)
+        reports.log_undone(self.db, self.record, self.error)
         return False
 
-
-async def _server_stayed_up(attempt: Attempt, timeout_s: float) -> bool:
-    """Return whether a connection from before the attempt still works. An outage would have ended that one, too."""
-    assert attempt.begun is not None
-    db, age_s = attempt.owner.db, monotonic() - attempt.begun
-    begun = time.monotonic() - age_s  # pools don't use the clock of leases
-    with suppress(*DATABASE_FAILURES):
-        return await in_line(Line.SETTLE, db.aread(has_worked_since, begun), db.within(timeout_s))
-    return False
+    async def _server_stayed_up(self, timeout_s: float) -> bool:
+        """Return whether a connection from before the attempt still works. An outage would have ended that one, too."""
+        age_s = monotonic() - self.begun
+        begun = time.monotonic() - age_s  # pools don't use the clock of leases
+        with suppress(*DATABASE_FAILURES):
+            return await in_line(Line.SETTLE, self.db.aread(has_worked_since, begun), self.db.within(timeout_s))
+        return False

@@ -86,7 +86,7 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
             if pause_s := self._failed(error):
                 time.sleep(pause_s)
-        if self._aborted and self._aborted.counts(attempt, self._transactions.health.timeout_s):
+        if self._aborted and self._aborted.counts(attempt.owner.resources.loop, self._transactions.health.timeout_s):
             self._count(self._aborted)
         self._report_failure()
 
@@ -117,7 +117,7 @@ class TransactionalRun:
             if pause_s := self._failed(error):
                 await asyncio.sleep(pause_s)
         with suppress(asyncio.CancelledError):  # the slot must be freed
-            if self._aborted and await self._aborted.acounts(attempt, self._transactions.health.timeout_s):
+            if self._aborted and await self._aborted.acounts(self._transactions.health.timeout_s):
                 self._count(self._aborted)
         self._report_failure()
         self.on_loop()
@@ -218,7 +218,7 @@ class TransactionalRun:
         """Note a failure, and return the outcome. If an outage aborted the transaction, the attempt isn't counted."""
         transaction = self._attempt.transaction
         if transaction is not None and isinstance(end, Raised) and (cause := cause_of_abort(transaction, error)):
-            self._aborted = Abort(error, cause)
+            self._aborted = self._attempt.describe_abort(error, cause)
             return Interrupted(started=True)
         self._failure = error, end
         return end

@@ -185,9 +185,11 @@ class HandlerProcess:
 
     def _send_stop(self, reason: StopReason | None) -> None:
         """Send a stop request, from any thread. If a call is being sent, the sending thread forwards it afterwards."""
+        # The renewal thread reports a lost lease, and must not wait for a full socket. The loop then kills the process.
+        flags = socket.MSG_DONTWAIT if reason is StopReason.LOST else 0
         if self._sending.acquire(blocking=False):
             try:
                 with suppress(OSError):
-                    self._socket.sendall(pickle.dumps(Stop(reason)))
+                    self._socket.sendall(pickle.dumps(Stop(reason)), flags)
             finally:
                 self._sending.release()

@@ -53,26 +53,41 @@ class HeartbeatWriter(Service):
         self._is_responding = resources.is_responding
         self._tenants = tenants
         self._on_too_new = on_too_new
+        self._has_tried = False
+
+    def has_tried(self) -> bool:
+        """Return whether the first heartbeat was written, or has failed. Claims wait for that."""
+        return self._has_tried
 
     async def work(self) -> float:
         """Write the heartbeat, and expire the leases of dead workers on this machine."""
+        liveness.hold()
         try:
+            if self._has_tried:  # the start has just checked the version, and claims are waiting
+                await self._check_version()
             await self._write()
+            await self._free_jobs_of_dead_workers()
         except DATABASE_FAILURES:  # the other services report the outage
             return RETRY_S
         return PAUSE_S
 
-    async def _write(self) -> None:
-        liveness.hold()
+    async def _check_version(self) -> None:
         try:
             with suppress(NotMigrated):  # the services that miss something report it
                 await self.query(self.db.aread(verify_version))
         except TablesTooNew as error:
             self._on_too_new(str(error))
-        pid_namespace = this_process.pid_namespace()
-        row = this_process.name(), VERSION, self._queues, pid_namespace, *self._hosted
+
+    async def _write(self) -> None:
+        row = this_process.name(), VERSION, self._queues, this_process.pid_namespace(), *self._hosted
         tenants = [str(each.tenant) for each in self._tenants]
-        await self.query(self.db.arun(write_alive, *row, hangs=not self._is_responding(), tenants=tenants))
+        try:
+            await self.query(self.db.arun(write_alive, *row, hangs=not self._is_responding(), tenants=tenants))
+        finally:
+            self._has_tried = True
+
+    async def _free_jobs_of_dead_workers(self) -> None:
+        pid_namespace = this_process.pid_namespace()
         local_workers = await self.query(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
         if gone := [name for name in local_workers if liveness.is_dead(name)]:
             await self.query(self.db.arun(free, gone))
