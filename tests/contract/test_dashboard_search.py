@@ -64,6 +64,8 @@ def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> 
     for path in ("/jobs?search={}", "/jobs?search={}&search_payloads=True&state=dead"):
         assert eve.text(path.format(4750)).replace("4750", "9999") == eve.text(path.format(9999))
     assert eve.get("/jobs?lock=a").status_code == 403
+    assert eve.get("/jobs?header=a%3Db").status_code == 403
+    assert 'name="header"' not in eve.get("/jobs").text
 
 
 @pytest.mark.sql

@@ -31,6 +31,7 @@ SAMPLES: dict[str, tuple[Any, dict[str, Any]]] = {
     "error": ("shop.Late", {"error_class": "shop.Late"}),
     "category": ("timed_out", {"error_category": "timed_out"}),
     "lock": ("customer:7", {"lock_name": "customer:7"}),
+    "header": ("customer=7 ", {"headers": '{"customer":"7 "}'}),
     "batch": (1, {}),
     "worker": ("host:7", {"claimed_by": "host:7"}),
     "since": ("1h", {"created_at": timedelta(0)}),

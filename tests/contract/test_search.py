@@ -7,9 +7,12 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from celery import Celery
 
 from rowlock import App, BatchEnded, JobGroup
+from rowlock.celery import attach
 from rowlock.errors import ArgumentError
+from rowlock.store.admin.text_search import TextSearch
 from support.jobtable import JobTable
 
 
@@ -43,7 +46,7 @@ def test_pending_jobs_are_due_retrying_or_scheduled(app: App, table: JobTable) -
 
 def test_search_ignores_case_and_has_no_wildcards(app: App) -> None:  # contract: O1
     searches = {
-        "Müller": ["MÜLLER", "üll", "POST mü", "text=mü", 'text="Müller"'],
+        "Müller": ["MÜLLER", "üll", "POST mü", "text=müller", 'text="Müller"'],
         "Muller": ["muller"],
         "ΟΔΥΣΣΕΥΣ": ["οδυσσευς"],
         "λόγος": ["ΛΌΓΟΣ"],
@@ -91,3 +94,66 @@ def test_filters_for_worker_age_and_batch(app: App, table: JobTable) -> None:  #
     assert ids(app, batch=batch.id) == ids(app, batch=batch.id, state="due") == [first, last]
     assert ids(app, batch=batch.id + 1) == []
     assert app.jobs.cancel(batch=batch.id).ids == (first, last)
+
+
+def test_a_cancel_by_argument_leaves_other_customers_alone(app: App) -> None:  # contract: O1
+    @app.job(max_attempts=1, timeout=30)
+    def remind(customer: int = 4) -> None: ...
+
+    four, *_ = [remind.enqueue(customer).id for customer in (4, 42, 400, 5)]
+    remind.enqueue()  # a default isn't stored
+    assert app.jobs.cancel(search="customer=4").ids == (four,)
+
+
+@pytest.mark.sql
+def test_a_named_value_matches_only_as_a_whole(app: App, table: JobTable) -> None:  # contract: O1
+    whole = [
+        *('{"n":4}', '{"n":4,"a":1}', '{"a":[{"N":"4"}]}'),
+        *("n=4", "sync:n=4", '{"url":"/a?n=4&b=2"}', "failed (n=4)\n"),
+    ]
+    others = [
+        *('{"n":42}', '{"n":4.5}', '{"n":-4}', '{"n":"42"}', '{"n":"4,2"}', '{"old_n":4}'),
+        *("n=42", "n=4.5", "n=4-a", "old_n=4", '{"url":"/a?n=42"}', '{"token":"xYQ=="}'),
+    ]
+    stored = {table.add(payload=text)[0]: text for text in whole + others}
+    expected = {"n=4": whole, "a?n=42": ['{"url":"/a?n=42"}'], "YQ==": ['{"token":"xYQ=="}']}
+    for word, texts in expected.items():
+        assert [stored[id] for id in ids(app, search=word)] == texts
+        assert list(filter(TextSearch((word,), payloads=True).is_in, stored.values())) == texts
+    [keyed], _ = table.add(key="n=4"), table.add(key="n=42")
+    assert ids(app, search="n=4", search_payloads=False) == [keyed]
+
+
+@pytest.mark.sql
+def test_a_header_matches_exactly(app: App, table: JobTable) -> None:  # contract: O1
+    post = app.declared_jobs["shop.post"]
+    values = ["4", "42", "4 ", "", "a", "A", "ä", "Ä", "🙂", "%", "_", "*", "a=b", 'a"\\\n']
+    stored = {value: [post.using(headers={"customer": value}).enqueue("").id] for value in values}
+    stored["4"].append(post.using(headers={"a": "1", "customer": "4", "z": "2"}).enqueue("").id)
+    post.using(headers={"Customer": "4", 'a"customer': "4", "note": '{"customer":"4"}'}).enqueue("customer=4")
+    table.add(headers="{damaged \\u0000")
+    table.add()
+    assert {value: ids(app, header=f"customer={value}") for value in values} == stored
+    assert list(app.jobs.cancel(header="customer=4").ids) == stored["4"]
+    assert "customer" not in str(app.audit.list())
+    for wrong in ("", "customer", "=4", "a=\0", "a=\ud800", {"customer": "4"}):
+        with pytest.raises(ArgumentError):
+            app.jobs.cancel(state="pending", header=wrong)
+
+
+@pytest.mark.databases("sqlite", reason="O1: Celery's message is the same on every database")
+def test_a_celery_task_is_found_by_a_keyword_or_a_hooks_header(app: App) -> None:  # contract: O1
+    with Celery("shop", set_as_current=False) as celery:
+        attach(celery, app)
+
+        @celery.task(name="shop.remind", shared=False)
+        def remind(customer: int) -> None: ...
+
+        remind.delay(customer=4)
+        remind.delay(customer=42)
+        remind.apply_async([4], headers={"tenant": "a"})
+        app.before_enqueue(lambda _job, headers: headers.update(tenant="a"))
+        remind.delay(4)
+    by_keyword, _, _, with_header = ids(app)
+    assert ids(app, search="customer=4") == [by_keyword]
+    assert ids(app, header="tenant=a") == [with_header]

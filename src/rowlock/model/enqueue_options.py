@@ -192,7 +192,7 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
     if (batch := options.get("batch")) is not None:
         fields["batch"] = _batch(batch)
     if (headers := options.get("headers")) is not None:
-        fields["headers"] = _headers_text(headers)
+        fields["headers"] = headers_text(headers)
     return fields
 
 
@@ -279,10 +279,10 @@ def _batch(value: object) -> Batch:
 
 def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
     """Return a copy of the request with other headers. Raises ArgumentError."""
-    return msgspec.structs.replace(request, headers=_headers_text(headers))
+    return msgspec.structs.replace(request, headers=headers_text(headers))
 
 
-def _headers_text(value: object) -> str | None:
+def headers_text(value: object) -> str | None:
     """Validate the headers. Return JSON, or None without headers. Raises ArgumentError."""
     headers = check_headers(value, what="headers")
     return json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None

@@ -14,7 +14,7 @@ from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.enqueue_options import key_text
 from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.steps import Compensation
-from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_int, check_span, shown
+from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_headers, check_int, check_span, shown
 
 SEARCH_LENGTH = 200
 _STATES = [each.value for each in (*State, Ending.RETRIED, *Phase)]
@@ -38,6 +38,8 @@ class JobFilter(TypedDict, total=False):
     category: str | None
     lock: str | None
     """The name of the job's lock, with its arguments filled in, for example "customer:7"."""
+    header: str | None
+    """One of the job's headers as "name=value", for example "customer=7". Both parts must match exactly."""
     batch: int | None
     """The id of a batch that the job is a member of."""
     worker: str | None
@@ -54,7 +56,7 @@ class JobFilter(TypedDict, total=False):
     """How far a saga is: "outstanding", "past_point", "running", "done" or "dropped". "None" matches other jobs."""
     search: str | None
     """Words, at most 200 characters in all. Each must be the job's id, or a part of its name, key, last error, lock
-    or arguments. Case is ignored, and there are no wildcards."""
+    or arguments. Case is ignored, and there are no wildcards. A word like "customer=7" matches only a whole value."""
     search_payloads: bool
     """False keeps `search` out of arguments, locks and error messages. The default is True."""
 
@@ -69,6 +71,14 @@ def _text(value: object, what: str) -> str:
 
 def _key(value: object, what: str) -> str:
     return _text(key_text(value), what)
+
+
+def _header(value: object, what: str) -> str:
+    if not isinstance(value, str) or "=" not in value:
+        raise ArgumentError(f"{what} is {shown(value)}. Pass a name and a value in one string, as in 'customer=7'.")
+    name, _, text = value.partition("=")
+    check_headers({name: text}, what=what)
+    return value
 
 
 def _one_of(choices: list[str], value: object, what: str) -> str:
@@ -154,6 +164,14 @@ FILTERS: Mapping[str, FilterField] = {
         matches_null=True,
     ),
     "lock": FilterField("Lock", "NAME", "Only jobs with exactly this lock.", "lock_name", has_arguments=True),
+    "header": FilterField(
+        "Header",
+        "NAME=VALUE",
+        "Only jobs with exactly this header.",
+        check=_header,
+        example="name=value",
+        has_arguments=True,
+    ),
     "batch": FilterField("Batch", "ID", "Only jobs in this batch.", check=_id, type=int, example="id"),
     "worker": FilterField(
         "Worker", "NAME", "Only jobs that are running on this worker, or last ran on it.", "claimed_by"
@@ -184,7 +202,8 @@ FILTERS: Mapping[str, FilterField] = {
     "search": FilterField(
         "Search",
         "WORDS",
-        "Only jobs with all these words in the id, name, key, last error, lock or arguments.",
+        "Only jobs with all these words in the id, name, key, last error, lock or arguments. "
+        "NAME=VALUE matches only a whole value.",
         check=_words,
     ),
 }

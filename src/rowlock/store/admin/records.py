@@ -7,12 +7,13 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import BigInteger, ColumnElement, Row, and_, column, literal_column, select, text
+from sqlalchemy import BigInteger, ColumnElement, Row, and_, column, literal_column, or_, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
 from rowlock.model.batched import batched
 from rowlock.model.durations import from_ms
+from rowlock.model.enqueue_options import headers_text
 from rowlock.model.job_filter import FILTERS
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
@@ -279,9 +280,21 @@ def _conditions_of(conn: Connection, db: SqlContext, filter: Filter, name: str) 
     if name == "step":
         at_step = f"(EXISTS ({WAITS} AND w.name = :step) OR (NOT EXISTS ({WAITS}) AND {LATEST_STEP} = :step))"
         return [and_(text(at_step).bindparams(step=value))]
+    if name == "header":
+        return [_has_header(db, value)]
     if name == "batch" and (jobs := filter.job_set(db)) is not None:
         return _in_set(conn, jobs)
     raise NotImplementedError(name)  # an ignored filter would select all jobs
+
+
+def _has_header(db: SqlContext, header: str) -> ColumnElement[bool]:
+    """Look for the header's JSON text. With JSON functions, one damaged row would fail the whole query."""
+    name, _, value = header.partition("=")
+    stored = headers_text({name: value})
+    assert stored is not None
+    entry = stored[1:-1]
+    # Without the character before it, the entry could begin at an escaped quote inside another header's name.
+    return or_(*(db.dialect.contains_exactly("headers", before + entry) for before in "{,"))
 
 
 def not_due(now: datetime) -> ColumnElement[bool]:

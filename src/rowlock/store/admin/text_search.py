@@ -6,6 +6,7 @@ Databases disagree about the case of non-ASCII letters. So case variants are com
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from functools import cache
 
@@ -17,6 +18,8 @@ from rowlock.store.sql_context import SqlContext
 _COLUMNS = ("job", "key", "error_class", "error_category")
 _PAYLOAD_COLUMNS = ("payload", "error_summary", "lock_name")
 _CASED_PLANES_END = 0x20000
+_SEPARATORS = " \n\"'\\,;:/?&()"
+"""The characters that begin and end a `name=value` in plain text, such as a key, a URL or an error message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,15 +32,14 @@ class TextSearch:
     """The ids of jobs that match through the rows of a feature. None until `with_features` has looked them up."""
 
     def condition(self, db: SqlContext) -> ColumnElement[bool]:
-        """Return the condition that each word is the job's id, or a substring of one of its columns."""
+        """Return the condition that each word is the job's id, or occurs in one of its columns."""
         columns = _COLUMNS + (_PAYLOAD_COLUMNS if self.payloads else ())
         own = and_(*(_matches(db, columns, word) for word in self.words))
         return or_(own, column("id", BigInteger).in_(self.also)) if self.also else own
 
     def is_in(self, text: str) -> bool:
-        """Return whether each word is a substring of this text, by the same rules."""
-        folded = text.translate(_lowercase())
-        return all(any(each.translate(_lowercase()) in folded for each in _spellings(word)) for word in self.words)
+        """Return whether each word occurs in this text, by the same rules."""
+        return all(any(_contains(text, each) for each in _patterns(word)) for word in self.words)
 
 
 def id_of(word: str) -> int | None:
@@ -46,29 +48,43 @@ def id_of(word: str) -> int | None:
 
 
 def _matches(db: SqlContext, columns: tuple[str, ...], word: str) -> ColumnElement[bool]:
-    options = [db.dialect.contains(columns, [_variants().get(_fold(c), c) for c in each]) for each in _spellings(word)]
+    options = [db.dialect.contains(columns, each) for each in _patterns(word)]
     if (id := id_of(word)) is not None:
         options.append(column("id", BigInteger) == id)
     return or_(*options)
 
 
-def _spellings(word: str) -> list[str]:
-    """Return the word and its JSON-encoded forms. For example, `name=value` also matches `"name":"value"`."""
-    spellings = {word, json.dumps(word, ensure_ascii=False)[1:-1]}
+def _contains(text: str, pattern: list[str]) -> bool:
+    expression = "".join(f"[{re.escape(variants)}]" for variants in pattern)
+    return re.search(expression, f" {text} ") is not None
+
+
+def _patterns(word: str) -> list[list[str]]:
+    """Return the ways in which a word can be stored, each as the `characters` of `Dialect.contains`."""
+    spellings = sorted({word, _escaped(word)})
     name, _, value = word.partition("=")
-    if name and value:
-        spellings |= {f'"{name}":{value}', f'"{name}":"{value}'}
-    return sorted(spellings)
+    if not name or not value.strip("="):  # Base64 ends with "=" or "=="
+        return [_in_any_case(each) for each in spellings]
+    # Each pattern includes the value's end, or a cancel of `customer=4` would also hit customer 42.
+    in_json = [f'"{name}":{value},', f'"{name}":{value}}}', f'"{name}":"{_escaped(value)}"']
+    return [*map(_in_any_case, in_json), *map(_between_separators, spellings)]
+
+
+def _escaped(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)[1:-1]
+
+
+def _in_any_case(text: str) -> list[str]:
+    return [_variants().get(_fold(character), character) for character in text]
+
+
+def _between_separators(text: str) -> list[str]:
+    return [_SEPARATORS if each in _SEPARATORS else each for each in _in_any_case(f" {text} ")]
 
 
 def _fold(character: str) -> str:
     upper = character.upper()
     return (upper if len(upper) == 1 else character).lower()[0]
-
-
-@cache
-def _lowercase() -> dict[int, str]:
-    return {ord(each): lower for lower, variants in _variants().items() for each in variants}
 
 
 @cache

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from itertools import product, takewhile
 from typing import Any, ClassVar
 
-from sqlalchemy import ColumnElement, Executable, literal, text
+from sqlalchemy import ColumnElement, Executable, func, literal, literal_column, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.suspects import Admit
@@ -289,10 +289,15 @@ class Dialect(ABC):
 
     @abstractmethod
     def contains(self, columns: Sequence[str], characters: Sequence[str]) -> ColumnElement[bool]:
-        """Return the condition that one of the columns contains a word, which has no spaces.
+        """Return the condition that the columns contain a word. Each column has a space before and after it.
 
-        For each character of the word, `characters` has a string of its case variants, the lowercase one first.
+        For each character of the word, `characters` has a string of the variants that match it, the lowercase one
+        first. Any two of these strings are equal, or have no character in common.
         """
+
+    def contains_exactly(self, column: str, part: str) -> ColumnElement[bool]:
+        """Return the condition that a column contains this text, in the same case."""
+        return func.instr(literal_column(self.quoted(column)), self.as_text(part)) > 0
 
     def or_increment(self, table: str, key: str, *columns: str, only_if: str) -> str:
         """Return an upsert clause that increments these columns of the row with the same `key`, if `only_if` holds."""

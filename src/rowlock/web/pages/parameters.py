@@ -18,7 +18,8 @@ def job_filter(page: PageContext) -> JobFilter:
     """Return the job filter that the request specifies. It matches only fields that the user may see."""
     given: dict[str, object] = {}
     for name, each in FILTERS.items():
-        text = page.raw_param(name) if (each.column or name == "step") and each.type is str else page.param(name)
+        keeps_spaces = each.type is str and (each.column is not None or name in {"step", "header"})
+        text = page.raw_param(name) if keeps_spaces else page.param(name)
         if text is None:
             continue
         if each.type is bool and text != "yes":

@@ -117,8 +117,8 @@ class SQLite(Dialect):
     def contains(self, columns: Sequence[str], characters: Sequence[str]) -> ColumnElement[bool]:
         # LIKE and lower() know only the case of ASCII letters.
         pattern = "".join(f"[{each}]" if len(each) > 1 or each in "*?[" else each for each in characters)
-        value = literal_column(" || ' ' || ".join(f"coalesce({self.quoted(name)}, '')" for name in columns), Text)
-        return value.bool_op("GLOB")(f"*{pattern}*")
+        joined = " || ' ' || ".join(f"coalesce({self.quoted(name)}, '')" for name in columns)
+        return literal_column(f"' ' || {joined} || ' '", Text).bool_op("GLOB")(f"*{pattern}*")
 
     def raw(self, column: str) -> str:
         return f"CAST({self.quoted(column)} AS BLOB)"
