@@ -39,7 +39,7 @@ from rowlock.features.batches.operations import Batches
 from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.declarations import DeclaredSubscriptions
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.features.queue_tables.publishing import wake_subscription
+from rowlock.features.queue_tables.publishing import publishing
 from rowlock.features.results.operations import Results
 from rowlock.features.retention.declarations import RetentionDeclarations
 from rowlock.features.retention.operations import RetentionView
@@ -63,7 +63,7 @@ from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store import migrations
-from rowlock.store.connections import late_enqueues
+from rowlock.store.connections import lost_writes
 from rowlock.store.connections.caller import (
     Async,
     Binding,
@@ -81,7 +81,7 @@ from rowlock.store.connections.targets import Target, UrlObject
 from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.row_format import MAX_CHECKED
-from rowlock.worker.attempts.stray_tasks import current_context, note_enqueue, open_here
+from rowlock.worker.attempts.stray_tasks import current_context, note_write, open_here
 from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
 from rowlock.worker.monitoring.events import Events, Hooks
@@ -206,7 +206,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._parts = Parts(loaded, self._configure(default, others, loaded))
         self._job_defaults: dict[str, int] = {}
         """The defaults that an adapter has changed in the section `job` of the settings."""
-        self._binding = Binding(self._handler_transaction)
+        self._binding = Binding(self._handler_transaction, note_write)
         self._open_state = opener(lifespan)
 
         self._lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names, self._features)
@@ -352,8 +352,10 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         self._subscriptions.add(subscriptions, self._declared.settings)
 
-    def _published(self, subscription: Subscription[Any], conn: Connection) -> None:
-        wake_subscription(self, subscription, conn)
+    def _publishing(
+        self, subscription: Subscription[Any], caller: object, conn: Connection
+    ) -> AbstractContextManager[None]:
+        return publishing(self, subscription, caller, conn)
 
     def queue(self, name: str, *, workers: int | None = None) -> None:
         """Declare a queue, and how many of its jobs one process runs at once.
@@ -432,6 +434,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def bind(self, connection: Sync | Async) -> AbstractContextManager[None]:
         """Let every write in the `with` block, such as an enqueue or a cancel, join this connection. Blocks can nest.
+
+        You must commit that connection, also if an enqueue is its only write.
 
         Args:
             connection: As for `job.using`.
@@ -575,9 +579,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         results = yield from enqueue(db, requests, caller)
         for job, of_job in results.items():
             self._enqueued(db, job, requests[job], of_job)
-        if caller is not None and late_enqueues.follows_commit(caller):
+        if caller is not None and lost_writes.is_watched(caller):
             created = [job.name for job, of_job in results.items() if any(each.created for each in of_job)]
-            yield Step(lambda conn: late_enqueues.expect_commit(conn, db, created))
+            yield Step(lambda conn: lost_writes.expect_commit(conn, db, created))
         remaining = {job: iter(of_job) for job, of_job in results.items()}
         return [next(remaining[call.job]) for call in calls]
 
@@ -586,7 +590,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     ) -> None:
         self._events.enqueued(self._parts.meter, job.name, db.name, requests, results)
         db.wakeups.enqueued(requests, results)
-        note_enqueue(job.name)
+        note_write(f"enqueued {job.name!r}")
         if not all(each.created for each in results) and (ctx := current_context()) and ctx.database == db.name:
             _warn_if_own_duplicate(ctx, job, requests, results)
 

@@ -12,7 +12,6 @@ from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
 from flask import Flask, current_app, has_app_context
-from sqlalchemy import event
 from werkzeug.exceptions import ClientDisconnected, HTTPException
 from werkzeug.wrappers import Request
 
@@ -25,7 +24,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.handler_transaction import OWNER, HandlerTransaction, JoinedSession
+from rowlock.store.connections.handler_transaction import HandlerTransaction, JoinedSession
 from rowlock.store.connections.registry import Databases, Target, configured
 from rowlock.worker.attempts.stray_tasks import current, open_here
 from rowlock.worker.lifespan import Opener
@@ -131,7 +130,7 @@ class Rowlock(App):
                 yield state
 
     @contextmanager
-    def _app_context(self, ctx: Context) -> Generator[None]:
+    def _app_context(self, _ctx: Context) -> Generator[None]:
         app, transaction = self._per_app.current(), open_here()
         db = app.extensions.get("sqlalchemy")
         with app.app_context():
@@ -139,7 +138,7 @@ class Rowlock(App):
             if db is None or transaction is None or transaction.aconnection or transaction.db.url != db.engine.url:
                 yield
             else:
-                with _session_in(db, transaction, ctx.job):
+                with _session_in(db, transaction):
                     yield
 
 
@@ -193,37 +192,17 @@ def _joined(base: type) -> type:
 
 
 @contextmanager
-def _session_in(db: SQLAlchemy, transaction: HandlerTransaction, job: str) -> Generator[None]:
+def _session_in(db: SQLAlchemy, transaction: HandlerTransaction) -> Generator[None]:
     """Let `db.session` work on the job's connection. Its commits and rollbacks only end savepoints."""
     session: Any = db.session()
     engine, get_bind, base = db.engine, session.get_bind, session.__class__
-    joins_at_savepoint, has_undone_joins = transaction.joins, False
 
     def bind(*args: Any, **kwargs: Any) -> Any:
         found = get_bind(*args, **kwargs)
         return transaction.sync if found is engine else found
 
-    def on_savepoint(*_: object) -> None:
-        nonlocal joins_at_savepoint
-        joins_at_savepoint = transaction.joins
-
-    def on_rollback(_: object) -> None:
-        nonlocal has_undone_joins
-        has_undone_joins |= transaction.joins > joins_at_savepoint
-
-    def commit() -> None:
-        session.commit()
-        if has_undone_joins:
-            transaction.db.warn_once(
-                "Job %r rolled db.session back, which also undid an enqueue or another change of jobs. To keep the "
-                "enqueue, commit before the rollback. To undo it on purpose, write job.using(db.session).enqueue(…).",
-                job,
-            )
-
     session.get_bind = bind  # Flask-SQLAlchemy ignores `Session.bind`
-    session.info[OWNER], session.join_transaction_mode = transaction, "create_savepoint"
-    event.listen(session, "after_begin", on_savepoint)
-    event.listen(session, "after_rollback", on_rollback)
+    session.rowlock_owner, session.join_transaction_mode = transaction, "create_savepoint"
     session.__class__ = _joined(base)  # `with` looks up `__exit__` in the class
     try:
         yield
@@ -232,10 +211,10 @@ def _session_in(db: SQLAlchemy, transaction: HandlerTransaction, job: str) -> Ge
     except Outcome as outcome:
         # Skip the commit if the handler raised `Dead` after a failed flush, which has already rolled back.
         if session.is_active or not isinstance(outcome, Dead):
-            commit()
+            session.commit()
         raise
     else:
-        commit()
+        session.commit()
     finally:
         session.__class__ = base
         session.expunge_all()  # or Flask's teardown would report a failed attempt's changes as unsaved

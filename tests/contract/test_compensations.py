@@ -29,7 +29,7 @@ from rowlock.worker.process.endpoint.backlog import Backlog
 from support.databases import Database
 from support.live import Live, hang_until_timeout, time_out
 from support.races import Blocker
-from support.shop import Shop, only_logic, open_shop
+from support.shop import Shop, only_logic, open_shop, plays_operator
 from support.waiting import Signals, wait_until_async
 
 paid = Signal[bool]("paid")
@@ -205,6 +205,7 @@ def test_a_compensated_saga_needs_nobody_and_hides_no_failure(sagas: Sagas) -> N
 @only_logic
 @pytest.mark.parametrize("depth", [0, 1])
 @pytest.mark.parametrize("ending", ["failed step", "timeout", "Dead", "no signal", "cancel"])
+@plays_operator
 def test_a_childs_failure_is_a_decision_only_if_it_ended_by_one(sagas: Sagas, ending: str, depth: int) -> None:
     # contract: U20, U21
     end, category = ENDINGS.get(ending, (lambda ctx: (sagas.jobs.cancel(ctx.id), wait(ctx)), "rejected"))
@@ -551,6 +552,7 @@ def test_after_the_point_every_failure_waits_for_a_person(sagas: Sagas, ending: 
 
 
 @pytest.mark.parametrize("then", ["return", "seen", "wait", "continue"])
+@plays_operator
 def test_a_cancel_that_loses_the_race_is_discarded(
     sagas: Sagas, then: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: U25
@@ -759,6 +761,7 @@ def test_only_force_drops_an_outstanding_compensation(sagas: Sagas) -> None:  # 
 
 
 @pytest.mark.parametrize("state", ["waiting", "running", "compensating", "dead"])
+@plays_operator
 def test_a_forced_cancel_drops_the_rest(sagas: Sagas, state: str) -> None:  # contract: U22
     def middle(ctx: Context) -> None:
         if state == "running":

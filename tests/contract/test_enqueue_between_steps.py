@@ -1,15 +1,20 @@
-"""A wake-up repeats an enqueue outside of the steps, so a warning reports it (U27)."""
+"""A wake-up repeats an enqueue or another write outside of the steps, so a warning reports it (U27)."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
+import sqlalchemy as sa
 
-from rowlock import Context, Signal
+from rowlock import App, Context, Lease, QueueTable, Signal
+from rowlock.testing import TestApp
 from support.shop import Shop, only_logic, open_shop
+from support.writes import Writes
 
 shop = pytest.fixture(open_shop)
 approval = Signal[None]("approval")
@@ -117,3 +122,75 @@ def test_an_enqueue_that_no_wait_repeats_is_not_reported(
 
     id = shop.job()(asale if is_async else sale).enqueue().id
     assert (shop.run(id, 2), shop.calls, warnings(caplog)) == ("succeeded", ["payout"] * 4, [])
+
+
+@pytest.mark.parametrize(("how", "signals"), [("plain", 3), ("async", 3), ("dedupe", 1), ("in a step", 1)])
+def test_a_signal_is_reported_if_it_repeats(shop: Shop, how: str, signals: int) -> None:  # contract: U27
+    @shop.job()
+    def payout(ctx: Context) -> None:
+        for n in range(9):
+            ctx.wait_signal(f"approval:{n}", approval, timeout="1d")
+            ctx.step(f"pay:{n}", shop.note, "payout")
+
+    id = payout.enqueue().id
+
+    def send() -> None:
+        payout.signal(approval, None, id=id, dedupe="sale:7" if how == "dedupe" else None)
+
+    def sale(ctx: Context) -> None:
+        ctx.transaction("approve", send) if how == "in a step" else send()
+        shop.t.app.jobs.cancel(id, dry_run=True)
+        ctx.sleep("delivery", "1m")
+        ctx.sleep("review", "1m")
+
+    async def asale(ctx: Context) -> None:
+        await payout.asignal(approval, None, id=id)
+        await ctx.asleep("delivery", "1m")
+        await ctx.asleep("review", "1m")
+
+    assert shop.run(shop.job()(asale if how == "async" else sale).enqueue().id, 3) == "succeeded"
+    assert len(shop.calls) == signals
+    with pytest.warns(RuntimeWarning, match="signal 'approval' to 'payout'") if signals > 1 else nullcontext():
+        shop.t.check_failures()
+
+
+@only_logic
+@pytest.mark.rest
+def test_every_write_is_reported(app_factory: Callable[..., App], database_url: str) -> None:
+    # contract: U27
+    app = app_factory(settings={"database": {"default": {"url": database_url}}})
+    writes = Writes(app)
+
+    def sale(ctx: Context, write: str) -> None:
+        writes.call(write)
+        ctx.sleep("delivery", "1d")
+
+    job = app.job(name="sale", max_attempts=1, timeout=30)(sale)
+    with TestApp(app, engine=database_url) as t:
+        t._begin_schedules = AsyncMock()  # it would refuse the schedule that waits to be accepted
+        writes.prepare()
+        for name in writes.rows:
+            job.enqueue(name)
+            t.drain(job=job, schedules=False)
+            with pytest.warns(RuntimeWarning, match="outside of a step"):
+                t.check_failures()
+
+
+@only_logic
+def test_a_queue_tables_insert_is_reported(shop: Shop) -> None:  # contract: U27
+    columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text), sa.Column("until", sa.DateTime)
+    table = sa.Table("mail", sa.MetaData(), *columns)
+    table.create(shop.engine)
+
+    @shop.t.app.subscribe(QueueTable(table, id="id", payload="body", lease="until", claim=Lease()))
+    def mail(body: str) -> None: ...
+
+    @shop.job()
+    def sale(ctx: Context) -> None:
+        with shop.engine.begin() as conn:
+            mail.insert("thanks", connection=conn)
+        ctx.sleep("delivery", "1d")
+
+    shop.run(sale.enqueue().id)
+    with pytest.warns(RuntimeWarning, match="'sale' inserted a row"):
+        shop.t.check_failures()

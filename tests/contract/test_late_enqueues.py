@@ -1,10 +1,12 @@
-"""A job that is enqueued or changed after its session's last commit is reported, and nothing else is (E12)."""
+"""A lone write that its session never commits is reported, and correct programs aren't blamed (E12)."""
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,11 +21,12 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from rowlock import App, Signal
+from rowlock import App, Lease, QueueTable, Signal
 from rowlock.celery import attach
 from rowlock.errors import ConnectionTypeError
 from rowlock.testing import TestApp
 from support.databases import Database
+from support.zygote import run_python
 
 ANY_DATABASE = pytest.mark.databases("sqlite", reason="the database plays no part")
 db = SQLAlchemy()
@@ -279,3 +282,222 @@ async def test_a_mock_is_refused_with_advice(app: App, ping: Any, kind: type | N
     call = ping.using(Mock(spec=kind))
     with pytest.raises(ConnectionTypeError, match="Mock an enqueue"):
         await call.aenqueue() if kind in {AsyncSession, AsyncConnection} else call.enqueue()
+
+
+def reports(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the levels of the reports since the last call."""
+    levels = [each.levelname for each in caplog.records if "was lost" in each.getMessage()]
+    caplog.clear()
+    return levels
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("is_bound", [True, False])
+def test_only_a_lone_write_is_reported(
+    app: App, ping: Any, engine: sa.Engine, caplog: pytest.LogCaptureFixture, is_bound: bool
+) -> None:  # contract: E12
+    Order.metadata.create_all(engine)
+    with engine.begin() as conn:
+        conn.execute(sa.insert(Order).values(id=-1))
+
+    def batch(session: Session) -> None:
+        with app.batch(then=ping.using(), connection=session) as new:
+            ping.using(batch=new).enqueue()
+
+    calls = {
+        "enqueue": lambda session: ping.using(session).enqueue(),
+        "batch": batch,
+        "read": lambda session: session.scalar(sa.text("/* a */ WITH a AS (SELECT 1 AS n) SELECT n FROM a")),
+        "add": lambda session: session.add(Order()),
+        "change": lambda session: setattr(session.get(Order, -1), "id", -2),
+        "delete": lambda session: session.delete(session.get(Order, -1)),
+        "insert": lambda session: session.execute(sa.insert(Order)),
+        "raw": lambda session: session.connection().exec_driver_sql("DELETE FROM late_order"),
+        "raise": lambda _: 1 / 0,
+    }
+    late = ["commit enqueue raise", "commit enqueue read enqueue batch", "commit insert rollback enqueue"]
+    never = ["enqueue", "read enqueue read", "batch", "commit close enqueue"]
+    quiet = [
+        *("enqueue commit", "enqueue rollback", "enqueue raise", "enqueue commit insert enqueue raise"),
+        *(f"{start} enqueue {own}" for start in ("", "commit") for own in ("add", "insert", "raw")),
+        *(f"{start} {own} enqueue" for start in ("", "commit") for own in ("add", "change", "delete")),
+        "insert enqueue",
+    ]
+    (quiet if is_bound else late).append("commit insert enqueue")
+    found = {}
+    for program in late + never + quiet:
+        with suppress(ZeroDivisionError), Session(engine) as session, app.bind(session) if is_bound else nullcontext():
+            for call in program.split():
+                calls[call](session) if call in calls else getattr(session, call)()
+        found[program] = " ".join(reports(caplog))
+    never_level = "WARNING" if is_bound else ""
+    assert found == dict.fromkeys(late, "ERROR") | dict.fromkeys(never, never_level) | dict.fromkeys(quiet, "")
+
+
+def test_a_loop_that_fails_in_its_second_round_passes_in_the_kit(
+    app: App, ping: Any, engine: sa.Engine, losses: Any
+) -> None:  # contract: E12, X1
+    def import_orders() -> None:
+        with Session(engine) as session:
+            for id in (7, 7):
+                ping.using(session).enqueue()
+                session.execute(sa.text("INSERT INTO late_order VALUES (:id)"), {"id": id})
+                session.commit()
+
+    with TestApp(app, engine=engine), pytest.raises(sa.exc.IntegrityError):
+        import_orders()
+    assert not losses()
+
+
+def test_a_view_that_only_sends_a_task_gets_a_warning_that_fails_no_test(
+    app: App, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: E12, X1
+    api = FastAPI()
+
+    async def bound_session() -> AsyncIterator[Session]:
+        with Session(engine) as session, app.bind(session):
+            yield session
+
+    @api.post("/{how}")
+    def view(how: str, session: Any = Depends(bound_session)) -> None:  # noqa: B008
+        session.execute(sa.select(1))
+        resend.delay()
+        if how == "refuse":
+            raise HTTPException(403)
+
+    with Celery("shop", set_as_current=False) as celery:
+        attach(celery, app)
+
+        @celery.task(name="shop.resend", shared=False)
+        def resend() -> None: ...
+
+        with TestApp(app, engine=engine):  # a RuntimeWarning would be an error here
+            found = [(TestClient(api).post(how).status_code, reports(caplog)) for how in ("/send", "/refuse")]
+    assert found == [(200, ["WARNING"]), (403, [])]
+
+
+async def test_a_bound_async_session_gets_the_warning_unless_it_raises(
+    app: App, ping: Any, database: Database, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: E12
+    for raises in (False, True):
+        with suppress(KeyError):
+            async with AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool)) as session:
+                with app.bind(session):
+                    await ping.aenqueue()
+                    await ping.aenqueue()
+                    if raises:
+                        raise KeyError
+        assert reports(caplog) == ([] if raises else ["WARNING"])
+
+
+@ANY_DATABASE
+def test_a_scoped_session_can_be_bound_outside_of_its_scope(
+    app: App, ping: Any, database: Database, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: E12
+    site = flask.Flask("site")
+    site.config.update(SQLALCHEMY_DATABASE_URI=database.sync_url, SQLALCHEMY_ENGINE_OPTIONS={"poolclass": sa.NullPool})
+    db.init_app(site)
+    with app.bind(db.session):
+        with Session(engine) as unbound:
+            ping.using(unbound).enqueue()
+        assert reports(caplog) == []
+        with site.app_context():
+            ping.enqueue()
+    assert reports(caplog) == ["WARNING"]
+
+
+def test_a_queue_tables_row_is_no_write_of_the_callers_own(
+    app: App, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: E12
+    columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text), sa.Column("until", sa.DateTime)
+    table = sa.Table("late_mail", sa.MetaData(), *columns)
+    table.create(engine)
+
+    @app.subscribe(QueueTable(table, id="id", payload="body", lease="until", claim=Lease()))
+    def mail(body: str) -> None: ...
+
+    with Session(engine) as session:
+        session.commit()
+        mail.insert("a", connection=session)
+        mail.insert("b", connection=session)
+    assert reports(caplog) == ["ERROR"]
+
+
+@ANY_DATABASE
+def test_the_statements_of_an_unrelated_session_are_not_watched(engine: sa.Engine) -> None:  # contract: E12
+    with Session(engine) as session:
+        before = len(session.connection().dispatch.before_cursor_execute)
+        session.commit()
+        assert len(session.connection().dispatch.before_cursor_execute) == before
+
+
+@ANY_DATABASE
+@pytest.mark.rest
+def test_a_dropped_session_is_not_blamed_while_its_connection_can_commit(
+    ping: Any, engine: sa.Engine, losses: Any
+) -> None:  # contract: E12
+    with engine.begin() as conn:
+        session = Session(conn)
+        session.commit()
+        ping.using(session).enqueue()
+        del session
+        gc.collect()
+    del conn
+    gc.collect()
+    assert not losses()
+
+
+SCRIPT = """
+import atexit, gc, os, sys
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+from rowlock import App
+
+engine = sa.create_engine(sys.argv[1])
+ping = App(engine).declare("ping", max_attempts=1, timeout=5)
+session = Session(engine)
+session.commit()
+ping.using(session).enqueue()
+"""
+ENDINGS = {
+    "nothing": ("", 1),
+    "an exception": ("raise KeyError", 1),
+    "garbage": ("del session; gc.collect(); os._exit(0)", 1),
+    "close": ("session.close()", 1),
+    "rollback": ("session.rollback()", 0),
+    "a commit at the exit": ("atexit.register(session.commit)", 0),
+    "a fork": ("(os.wait(), session.commit()) if os.fork() else (atexit._run_exitfuncs(), os._exit(0))", 0),
+}
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_script_reports_its_lost_job(migrated_database: Database, tmp_path: Path, ending: str) -> None:
+    # contract: E12
+    code, expected = ENDINGS[ending]
+    (tmp_path / "script.py").write_text(SCRIPT + code)
+    url = sa.make_url(migrated_database.sync_url).render_as_string(hide_password=False)
+    ended = run_python("script.py", url, folder=tmp_path)
+    assert ended.returncode == (ending == "an exception"), ended.stderr
+    assert ended.stderr.count("'ping' was lost") == expected, ended.stderr
+
+
+@pytest.mark.databases("postgresql", reason="the recipe needs real savepoints")
+def test_what_a_test_on_one_connection_cant_see(app: App, ping: Any, engine: sa.Engine, losses: Any) -> None:
+    # contract: E12, X1
+    @app.job(max_attempts=1, timeout=30, transactional=True)
+    def side_write() -> None:
+        with new_session() as session:
+            session.add(Order())
+            session.commit()
+
+    with engine.connect() as conn, conn.begin() as outer:
+        new_session = sessionmaker(conn, join_transaction_mode="create_savepoint")
+        with TestApp(app, connection=conn) as t:  # if this reports either mistake, correct the testing guide
+            with new_session() as session:
+                session.commit()
+                ping.using(session).enqueue()
+            side_write.enqueue()
+            assert t.drain() == 1
+        outer.rollback()
+    assert not losses()

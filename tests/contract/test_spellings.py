@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,7 @@ KINDS = pytest.mark.parametrize("kind", ["job", "step"])
 REFERENCE = Path(__file__).parents[2] / "docs/reference/job-options.md"
 
 # What became of a write: the job's state, the number of rows, and the warnings.
-WARNINGS = {side_writes.WROTE: "wrote", side_writes.UNSAVED: "unsaved"}
+WARNINGS = {side_writes.WROTE: "wrote", side_writes.UNSAVED: "unsaved", side_writes.UNDONE: "undone"}
 ONCE = "succeeded", 1, ""
 QUIET = "succeeded", 0, ""
 FAILS = "TransactionMisuse", 0, ""
@@ -116,7 +117,7 @@ class Shop:
         state = record.error_class.split(".")[-1] if record.state == "dead" else record.state
         if state == "TransactionMisuse":  # the attempt that crashes may have warned of the same changes
             logged = [each for each in logged if each != side_writes.UNSAVED]
-        return state, rows, " ".join(sorted(WARNINGS.get(each, "undone") for each in logged))
+        return state, rows, " ".join(sorted(WARNINGS.get(each, each) for each in logged))
 
     def close(self) -> None:
         for session in self.opened:
@@ -767,3 +768,75 @@ def test_a_queue_table_follows_both_rules(shop: Shop) -> None:  # contract: L9, 
     with shop.app.worker_thread():
         wait_until(lambda: any(each.args == ("row",) for each in shop.caplog.records))
     assert failures == [TransactionMisuse]
+
+
+@ALL_DATABASES
+@KINDS
+@pytest.mark.rest
+def test_a_helpers_session_loses_no_enqueue_in_silence(shop: Shop, kind: str) -> None:  # contract: L9
+    def handler(calls: str, ctx: Context) -> None:
+        with Session(ctx.connection, join_transaction_mode="create_savepoint") as session:
+            session.add(entry := Entry(job=ctx.job))
+            session.commit()
+            with pytest.raises(sa.exc.IntegrityError):  # as a get-or-create helper does
+                session.execute(sa.insert(Entry).values(id=entry.id))
+            session.rollback()
+            shop.other.using(key=entry.job).enqueue()  # the read begins a savepoint
+            if ctx.attempt == 1:
+                raise ConnectionError
+            for call in calls.split():
+                getattr(session, call)()
+
+    async def async_close(ctx: Context) -> None:
+        async with AsyncSession(ctx.aconnection, join_transaction_mode="create_savepoint") as session:
+            await session.execute(sa.select(1))
+            await shop.other.aenqueue()
+
+    undone = "succeeded", 1, "undone"
+    expected = {"commit": ONCE, "commit connection": ONCE, "close": undone, "rollback commit": undone}
+    for calls in expected:
+        shop.declare(kind, calls, partial(handler, calls))
+    shop.declare(kind, "async", async_close)
+    assert shop.run() == {**expected, "async": ("succeeded", 0, "undone")}
+    assert sorted(each.key for each in shop.app.jobs.list(job="other").items) == ["commit", "commit connection"]
+
+
+@pytest.mark.rest
+def test_a_lost_write_that_a_query_has_flushed_is_a_warning(shop: Shop) -> None:  # contract: L9
+    def handler(ctx: Context) -> None:
+        with Session(shop.engine) as session:
+            session.add(Entry(job=ctx.job))
+            session.scalar(sa.select(Entry.id))
+
+    shop.declare("job", "flushed", handler)
+    assert shop.run() == {"flushed": DISCARDS_AND_WARNS}
+
+
+@dataclass(init=False)
+class TenantSession(Session):
+    """A session without a hash, which equals every other one."""
+
+    tenant: str = "a"
+
+
+@ALL_DATABASES
+@pytest.mark.rest
+@pytest.mark.parametrize("kind", [TenantSession, Session])
+def test_a_session_keeps_its_info_and_needs_no_hash(shop: Shop, kind: type[Session]) -> None:  # contract: L9, E12
+    def read() -> None:
+        with kind(shop.engine, info={"user": 7}) as session, shop.app.bind(session):
+            session.commit()
+            session.execute(sa.select(1))
+            assert session.info == {"user": 7}
+
+    def reads(ctx: Context) -> None:
+        read()
+        for own in ctx.session, db.session:
+            own.execute(sa.select(1))
+            assert own.info == {}
+
+    read()
+    shop.app.job(name="plain")(read)
+    shop.declare("job", "reads", reads)
+    shop.declare("job", "loses", partial(write, lambda _: shop.session(kind), "close"))
+    assert shop.run() == {"plain": QUIET, "reads": QUIET, "loses": FAILS}

@@ -36,7 +36,7 @@ from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, assert_idempotent, context
 from support.databases import Database
 from support.live import Live
-from support.shop import DAY, Shop, only_logic, open_shop
+from support.shop import DAY, Shop, only_logic, open_shop, plays_operator
 from support.waiting import wait_until_async
 
 
@@ -669,6 +669,7 @@ def test_a_cancelled_job_that_is_restarted_does_not_finish_its_old_wait(shop: Sh
 
 
 @pytest.mark.parametrize("is_control", [False, True])
+@plays_operator
 def test_a_wake_up_between_the_last_look_and_the_settlement_is_not_lost(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, is_control: bool
 ) -> None:  # contract: U9

@@ -58,3 +58,39 @@ def test_whatever_kills_a_worker_each_effect_happens_once(kill_kit, engine: sa.E
         written = sorted(connection.exec_driver_sql("SELECT record FROM receipt").scalars())
     assert written == sorted(row.id for row in table.rows())
     assert kit.effects("dies"), "nobody died"
+
+
+# contract: L8, L9
+def test_a_helper_that_commits_saves_one_row_and_one_job(kill_kit, engine: sa.Engine) -> None:
+    kit = kill_kit(
+        """
+    import sqlalchemy as sa
+    from sqlalchemy.orm import Session
+
+    @jobs.job(name="invoice", max_attempts=9, timeout=1, lease=1.1)
+    def invoice() -> None: ...
+
+    @jobs.job(name="gift", max_attempts=9, timeout=1, lease=1.1, transactional=True)
+    def gift(ctx: Context) -> None:
+        with Session(ctx.connection, join_transaction_mode="create_savepoint") as session:
+            session.execute(sa.text("INSERT INTO receipt (record) VALUES (7)"))
+            session.commit()
+            session.execute(sa.text("SELECT record FROM receipt"))
+            invoice.enqueue()
+            session.commit()
+        os.kill(os.getpid(), 9 if ctx.attempt == 1 else 15)
+    """,
+        job={"poll_ms": 50},
+    )
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE receipt (record int NOT NULL)")
+    kit.module.gift.enqueue()
+    table = Table(engine)
+    for _ in range(9):  # one worker is killed, and the next is stopped. A stall can cost further attempts
+        worker = kit.start()
+        wait_until(lambda w=worker: not w.running, 30, kit.story)
+        if table.rows()[0].state == "succeeded":
+            break
+    assert [row.job for row in table.rows()] == ["gift", "invoice"]
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT record FROM receipt").scalars().all() == [7]

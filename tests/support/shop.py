@@ -14,6 +14,8 @@ from rowlock.testing import TestApp
 
 DAY = date(2027, 1, 1)
 only_logic = pytest.mark.databases("sqlite", reason="U1: this doesn't depend on the database")
+plays_operator = pytest.mark.filterwarnings("ignore:Job .* made a change .* outside of a step:RuntimeWarning")
+"""For a test whose handler sends somebody else's cancel or signal, so that it arrives at an exact moment."""
 
 
 class Shop:

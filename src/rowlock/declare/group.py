@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from types import EllipsisType, FrameType, FunctionType
 from typing import (
     TYPE_CHECKING,
@@ -100,8 +101,10 @@ class GroupApp(Enqueuer, Protocol):
         """Add subscriptions, all or none."""
         ...
 
-    def _published(self, subscription: Subscription[Any], conn: Connection) -> None:
-        """Wake the subscription's workers, because `conn` has inserted a row for it."""
+    def _publishing(
+        self, subscription: Subscription[Any], caller: object, conn: Connection
+    ) -> AbstractContextManager[None]:
+        """Return the block in which `caller` inserts a row on `conn`. Its end wakes the subscription's workers."""
         ...
 
 
@@ -328,16 +331,17 @@ class JobGroup(JobDecorators):
     def _subscribe(
         self, frame: FrameType, handler: Callable[..., Any], table: QueueTable, options: Mapping[str, object]
     ) -> Subscription[Any]:
-        new = subscription(frame, handler, table, options, database=self.database, on_insert=self._published)
+        new = subscription(frame, handler, table, options, database=self.database, around_insert=self._publishing)
         refuse_twice(new, self._subscriptions)
         if self.app is not None:
             self.app._adopt_subscriptions([new])
         self._subscriptions.append(new)
         return new
 
-    def _published(self, subscription: Subscription[Any], conn: Connection) -> None:
-        if self.app is not None:
-            self.app._published(subscription, conn)
+    def _publishing(
+        self, subscription: Subscription[Any], caller: object, conn: Connection
+    ) -> AbstractContextManager[None]:
+        return nullcontext() if self.app is None else self.app._publishing(subscription, caller, conn)
 
     def _add_job(
         self,

@@ -73,8 +73,8 @@ class SqlContext:
         """Whether this process has written a cancel request in a caller's transaction."""
         self.unreadable_rows: set[str] = set()
         """The unreadable rows that this process has logged."""
-        self.discarded: Counter[str] = Counter()
-        """How often each write came after its session's last commit, and was lost. Tenants count in `main`."""
+        self.losses: Counter[str] = Counter()  # how often each write was lost, by message. Tenants count in `main`
+        self.discarded: set[str] = set()  # the lost writes that fail a test
         self.warned: dict[tuple[str, str], str] = {}  # the texts that `warn_once` has logged, by message and job
         self.saves_schemas = True
         """Whether to write payload schemas. False in a test's transaction, where the INSERT would block other tests."""

@@ -30,7 +30,7 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
 from rowlock.store.admin import records
 from rowlock.store.admin.records import JobRecord
-from rowlock.store.connections import late_enqueues
+from rowlock.store.connections import lost_writes
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.registry import in_current_schema, pick
@@ -138,9 +138,9 @@ class TestApp:
             self._runner.close()
         self._ending.close()
         self._runner = self._open = None
-        for what, db in late_enqueues.uncommitted():
+        for what, db in lost_writes.uncommitted():
             if any(db.discarded is own.discarded for own in self._checked):  # `worker()` has copies of the databases
-                db.warn_once(late_enqueues.STILL_OPEN, what)
+                db.warn_once(lost_writes.STILL_OPEN, what)
         self.check_failures(error)
 
     async def __aenter__(self) -> Self:
@@ -307,7 +307,7 @@ class TestApp:
             if error is None:
                 raise AssertionError(said) from new[0].exception
             log.error("%s", said)
-        lost = [late_enqueues.message(what) for db in self._checked for what in db.discarded]
+        lost = [lost_writes.AFTER_COMMIT % what for db in self._checked for what in sorted(db.discarded)]
         warned = [text for db in self._checked for text in db.warned.values()]
         for db in self._checked:
             db.discarded.clear()

@@ -40,3 +40,4 @@ def the_helper_saves_its_order(page: Any) -> None:
         t.drain()
         with Session(t.engine()) as session:
             assert session.query(page.Order).count() == 1
+        t.assert_enqueued(page.send_invoice, state="succeeded")

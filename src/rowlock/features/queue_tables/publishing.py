@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.store.connections.late_enqueues import expect_commit
+from rowlock.model.intact import intact
+from rowlock.store.connections import lost_writes
 from rowlock.worker.application import AppView
+from rowlock.worker.attempts.stray_tasks import note_write
 
 
-def wake_subscription(app: AppView, subscription: Subscription[Any], conn: Connection) -> None:
+@intact
+@contextmanager
+def publishing(app: AppView, subscription: Subscription[Any], caller: object, conn: Connection) -> Generator[None]:
+    """Treat the block's insert like an enqueue. `conn` is the connection behind `caller`, which can be a session."""
+    lost_writes.note_session(caller)
+    with lost_writes.rowlock_writing(conn):
+        yield
+        _wake_subscription(app, subscription, conn)
+    note_write(f"inserted a row for {subscription.name!r}")
+
+
+def _wake_subscription(app: AppView, subscription: Subscription[Any], conn: Connection) -> None:
     """Wake the workers that an enqueue would wake. `conn` is the caller's connection, which has inserted the row."""
     try:
         db = app.databases.get(subscription.database)
     except RowlockError:  # the insert needs no configured database, and workers also poll
         return
     if db is not None:
-        expect_commit(conn, db, [subscription.name])
+        lost_writes.expect_commit(conn, db, [subscription.name])
         db.dialect.enqueue.notify(conn, db, subscription.name)
         db.wakeups.wake({subscription.name})

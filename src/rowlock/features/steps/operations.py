@@ -105,7 +105,8 @@ class Steps:
             sql.send(conn, db, id, name, value, dedupe)
             audit.note(conn, db, audit.Action.SIGNAL, detail={"id": id, "name": name}, by=by)
 
-        Write(self._app._binding, db, atomically(db, send), detached).run(connection, "steps.signal")
+        write = Write(self._app._binding, db, atomically(db, send), detached, is_deduplicated=dedupe is not None)
+        write.run(connection, "steps.signal")
 
     def discard_signal(
         self,
@@ -179,7 +180,8 @@ class Steps:
             yield Step(lambda conn: sql.send(conn, db, found, signal.name, encoded, dedupe))
             return found
 
-        return Write(self._app._binding, db, operation(), "detached" in options)
+        label, detached = f"signal {signal.name!r} to {job.name!r}", "detached" in options
+        return Write(self._app._binding, db, operation(), detached, label=label, is_deduplicated=dedupe is not None)
 
     def _read_published(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
         db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)

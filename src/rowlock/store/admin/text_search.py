@@ -79,7 +79,8 @@ def _in_any_case(text: str) -> list[str]:
 
 
 def _between_separators(text: str) -> list[str]:
-    return [_SEPARATORS if each in _SEPARATORS else each for each in _in_any_case(f" {text} ")]
+    separators = "".join(each for each in _SEPARATORS if each not in text)  # `path=a/b` must not match `path=a/b/c`
+    return [separators, *_in_any_case(text), separators]
 
 
 def _fold(character: str) -> str:

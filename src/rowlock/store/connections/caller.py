@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
@@ -18,8 +17,9 @@ from sqlalchemy.orm import Session, scoped_session
 from rowlock.errors import ArgumentError, ConnectionTypeError, TransactionMisuse, WrongDatabase
 from rowlock.model.intact import intact
 from rowlock.model.job import AsyncDriverConnection, DriverConnection
-from rowlock.store.connections import late_enqueues
+from rowlock.store.connections import lost_writes
 from rowlock.store.connections import operation as operate
+from rowlock.store.connections.bind_blocks import current_blocks, open_block
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import CHANGE, ENQUEUE, GET_CALLER, Operation, Step
 from rowlock.store.dialects.drivers import driver_of
@@ -47,24 +47,15 @@ _THREAD_POOLS = ("anyio.", "starlette.concurrency", "trio.", "concurrent.futures
 """Modules that run each call in a context of its own. Context variables that the call sets are lost."""
 
 
-class _Bound:
-    """One `bind` block. Tasks started in it keep a reference after it exits, so they must check `ended`."""
-
-    def __init__(self, connection: object, outer: _Bound | None) -> None:
-        self.connection = connection
-        self.outer = outer
-        self.ended = False
-
-    def end(self) -> None:
-        self.ended = True
-
-
 class Binding:
-    """The transactions that an application's writes can join. `of_handler` returns a transactional handler's."""
+    """The transactions that an application's writes can join.
 
-    def __init__(self, of_handler: Callable[[], HandlerTransaction | None]) -> None:
+    `of_handler` returns a transactional handler's. `note_write` tells the running attempt, if any, what it has done.
+    """
+
+    def __init__(self, of_handler: Callable[[], HandlerTransaction | None], note_write: Callable[[str], None]) -> None:
         self._of_handler = of_handler
-        self._variable: ContextVar[_Bound | None] = ContextVar("rowlock_bound", default=None)
+        self.note_write = note_write
 
     @intact
     @contextmanager
@@ -73,24 +64,15 @@ class Binding:
         if not isinstance(connection, _SYNC + _ASYNC) and driver_of(connection) is None:
             raise _refused(connection, who)
         refuse_thread_pool(who, "join the transaction")
-        outer = self._variable.get()
-        bound = _Bound(connection, outer)
-        self._variable.set(bound)
-        try:
+        with open_block(self, connection):
             yield
-        finally:
-            bound.end()
-            # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its original context. Also, a generator
-            # can be closed inside another `bind` block, whose binding must stay.
-            if self._variable.get() is bound:
-                self._variable.set(outer)
 
     def current(self) -> object:
         """Return the innermost bound connection whose block has not ended."""
-        bound = self._variable.get()
-        while bound is not None and bound.ended:
-            bound = bound.outer
-        return None if bound is None else bound.connection
+        for block in current_blocks():
+            if block.binding is self:
+                return block.connection
+        return None
 
     def choose(self, db: Database, connection: object, *, detached: bool, who: str) -> Any:
         """Return the connection for a write: the given one, else the bound one, else the handler's, else `AMBIENT`.
@@ -138,6 +120,10 @@ class Write(Generic[T]):
     """The number of calls if this is an enqueue. Those use Django's connection even outside of a transaction."""
     has_changed: Callable[[T], bool] = lambda result: result is not False
     """Tells from the result whether there is anything to commit."""
+    label: str | None = None
+    """The change's name in reports. The default is `who`."""
+    is_deduplicated: bool = False
+    """Whether the same write has no effect if it is made again."""
 
     def run(self, connection: object, who: str) -> T:
         """Run the operation. `connection` is the caller's argument, and `who` begins the messages of errors."""
@@ -148,6 +134,7 @@ class Write(Generic[T]):
             else borrowing(chosen)
         ) as given:
             conn = None if given is None else sync_connection(given, who=who)
+            lost_writes.note_session(given)
             operation, what = (self.operation, ENQUEUE) if self.enqueues else (self._change(who), CHANGE)
             return operate.run(db, operation, conn, what=what)
 
@@ -159,14 +146,20 @@ class Write(Generic[T]):
             return await call
         with borrowing(None if chosen is AMBIENT else chosen) as given:
             conn = None if given is None else await async_connection(given, who=who)
+            lost_writes.note_session(given)
             operation, what = (self.operation, ENQUEUE) if self.enqueues else (self._change(who), CHANGE)
             return await operate.arun(db, operation, conn, what=what)
 
     def _change(self, who: str) -> Operation[T]:
-        """Run the operation, and have its loss reported. An enqueue does that itself, with the names of its jobs."""
+        """Run the operation, and have its loss or repetition reported. An enqueue does that itself, for each job."""
         result = yield from self.operation
-        if (caller := (yield GET_CALLER)) and late_enqueues.follows_commit(caller) and self.has_changed(result):
-            yield Step(lambda conn: late_enqueues.expect_commit(conn, self.db, [who], "A change ({})"))
+        if not self.has_changed(result):
+            return result
+        label = self.label or who
+        if not self.is_deduplicated:
+            self.binding.note_write(f"made a change ({label})")
+        if (caller := (yield GET_CALLER)) and lost_writes.is_watched(caller):
+            yield Step(lambda conn: lost_writes.expect_commit(conn, self.db, [label], "A change ({})"))
         return result
 
 

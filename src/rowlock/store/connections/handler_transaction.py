@@ -33,8 +33,6 @@ from rowlock.store.types import JOINED, WHOLE, SettleResult
 P = ParamSpec("P")
 T = TypeVar("T")
 
-OWNER = "rowlock_handler"
-"""The entry in an ORM session's `info` for its `HandlerTransaction`."""
 INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
 _LIMIT = "rowlock_silence_limit"
@@ -109,7 +107,7 @@ class HandlerTransaction:
         """Return the transaction's one session for a sync handler. Raises `TransactionMisuse`."""
         self._require(what, is_async=False)
         if self._session is None:
-            self._session = _Session(self.sync, join_transaction_mode="rollback_only", info={OWNER: self})
+            self._session = _Session(self.sync, owner=self)
         return self._session
 
     def async_connection(self, what: str) -> AsyncConnection:
@@ -122,12 +120,7 @@ class HandlerTransaction:
         """Return the transaction's one session for an async handler. Raises `TransactionMisuse`."""
         self._require(what, is_async=True)
         if self._asession is None:
-            self._asession = _AsyncSession(
-                self.aconnection,
-                sync_session_class=_Session,
-                join_transaction_mode="rollback_only",
-                info={OWNER: self},
-            )
+            self._asession = _AsyncSession(self.aconnection, sync_session_class=_Session, owner=self)
         return self._asession
 
     def for_savepoint(self) -> AsyncSession | Session | AsyncConnection | Connection:
@@ -379,6 +372,8 @@ def _refuse(what: str) -> NoReturn:
 class JoinedSession(Session):
     """An ORM session whose changes commit with a handler's transaction, also if the handler closes it."""
 
+    rowlock_owner: HandlerTransaction
+
     def close(self) -> None:
         """Flush the changes, and detach the objects. An open `begin_nested()` stays open."""
         try:
@@ -388,7 +383,7 @@ class JoinedSession(Session):
                     self.expunge_all()  # first, or the objects would expire
                     self._end_savepoint()  # or a later `rollback()` would undo the changes
         except Exception as error:  # noqa: BLE001 - in a `finally` block, it would hide the handler's exception
-            self.info[OWNER].close_error = error
+            self.rowlock_owner.close_error = error
         if not self.is_active and not self.in_nested_transaction():
             Session.rollback(self)  # the failed flush has rolled back already, and this only resets the session
         self.expunge_all()
@@ -422,12 +417,16 @@ class JoinedSession(Session):
             self.commit()
 
     def _merge(self, state: Any, *args: Any, **kwargs: Any) -> Any:
-        self.info[OWNER].merged.add(state)  # unlike `merge`, this also sees the related objects
+        self.rowlock_owner.merged.add(state)  # unlike `merge`, this also sees the related objects
         return super()._merge(state, *args, **kwargs)
 
 
 class _Session(JoinedSession):
     """An ORM session in the attempt's transaction, which handlers can't commit or roll back."""
+
+    def __init__(self, bind: Connection, *, owner: HandlerTransaction, **options: Any) -> None:
+        super().__init__(bind, join_transaction_mode="rollback_only", **options)
+        self.rowlock_owner = owner
 
     def commit(self) -> None:
         _refuse("commit")
@@ -441,8 +440,7 @@ class _Session(JoinedSession):
         return super().begin(nested=True)
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
-        owner: HandlerTransaction = self.info[OWNER]
-        with owner.allowing_rollback():
+        with self.rowlock_owner.allowing_rollback():
             super().flush(objects)
 
 

@@ -23,6 +23,7 @@ from rowlock.errors import DatabaseBusy, DatabaseUnavailable, EncodeError, Trans
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.installation import is_same_installation, require
+from rowlock.store.connections.lost_writes import rowlock_writing
 from rowlock.store.connections.patience import may_keep_waiting, may_wait_for_lock
 from rowlock.store.driver.interrupts import cancellable, guarding
 from rowlock.store.driver_errors import inactive_transaction_error, not_migrated, where
@@ -77,7 +78,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
         operation = _in_same_database(db, operation)
     is_patient = asyncio._get_running_loop() is None  # noqa: SLF001 - exported
     try:
-        with qualifying(caller, db), nullcontext() if caller is None else guarding(caller):
+        with qualifying(caller, db), rowlock_writing(caller), nullcontext() if caller is None else guarding(caller):
             _run_steps(db, operation, do, what=what, joined=caller is not None, is_patient=is_patient).send(None)
     except StopIteration as ended:  # always raised, because `do` never suspends
         return ended.value
@@ -103,7 +104,8 @@ async def arun(
 
     if caller is not None and what != ENQUEUE:
         operation = _in_same_database(db, operation)
-    with qualifying(None if caller is None else caller.sync_connection, db):
+    conn = None if caller is None else caller.sync_connection
+    with qualifying(conn, db), rowlock_writing(conn):
         return await _run_steps(db, operation, do, what=what, joined=caller is not None, is_patient=is_patient)
 
 

@@ -11,12 +11,12 @@ A context variable keeps other jobs and web requests out of sight.
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -30,13 +30,10 @@ from rowlock.errors import TransactionMisuse
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.installation import leads_to
+from rowlock.store.connections.orm_sessions import BySession, is_write
 from rowlock.store.driver.connection_events import listen
 from rowlock.worker.attempts.stray_tasks import TaskOwner, current
 
-_WRITE = re.compile(
-    r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+(?:WITH\b.*?[()]\s*)?(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\s",
-    re.IGNORECASE | re.DOTALL,
-)
 WROTE = (
     "Job %r wrote through another session while its transaction was open. That write isn't part of the transaction, so "
     "it can repeat or be lost. Use ctx.session or ctx.asession. To write separately on purpose, use a Core "
@@ -46,17 +43,28 @@ UNSAVED = (
     "Job %r left changes unsaved in another session. They are lost, unless that session is still open and commits "
     "later. Use ctx.session or ctx.asession. To discard them on purpose, roll that session back."
 )
-_WATCH = "rowlock_watch"
-"""The entry in a session's `info` for its `Watch`."""
-_USERS = "rowlock_attempts"
-"""The entry for the attempts that have used it."""
+UNDONE = (
+    "Job %r closed or rolled back a session on its own connection, which also undid an enqueue or another change of "
+    "jobs. To keep the enqueue, commit that session after it. To undo it on purpose, write "
+    "job.using(session).enqueue(…)."
+)
+
+
+@dataclass(slots=True, eq=False)
+class _Use:
+    """How jobs have used one session."""
+
+    attempts: WeakSet[TaskOwner] = field(default_factory=WeakSet[TaskOwner])
+    watch: Watch | None = None
+    is_only_in_jobs: bool = False
+    """Whether a job began the session's transaction, and only jobs have used it."""
+
 
 _watch: ContextVar[Watch | None] = ContextVar("rowlock_side_writes", default=None)
-_used: WeakKeyDictionary[TaskOwner, WeakSet[Session]] = WeakKeyDictionary()
+_uses: BySession[_Use] = BySession()
+_used: WeakKeyDictionary[TaskOwner, BySession[_Use]] = WeakKeyDictionary()
 """The sessions of each attempt. SQLAlchemy emits no session event when a step changes an object that is loaded."""
 _session_of: WeakKeyDictionary[Connection, ref[Session]] = WeakKeyDictionary()
-_only_in_jobs: WeakSet[Session] = WeakSet()
-"""The sessions whose transaction a job began, and only jobs have used."""
 
 
 class Watch:
@@ -66,11 +74,15 @@ class Watch:
         self.transaction = transaction
         self.is_open = True
         self.has_written = False
+        self.is_finished = False
+        self.savepoints: dict[SessionTransaction | None, int] = {}
+        """The sessions' transactions that are savepoints of the handler's, each with the `joins` at its beginning."""
+        self.has_undone_joins = False
         self.is_same: Callable[..., bool] = cache(partial(leads_to, db))
         self.caller = _task_or_thread()
-        self.earlier: WeakKeyDictionary[Session, dict[object, list[object]]] = WeakKeyDictionary()
+        self.earlier: BySession[dict[object, list[object]]] = BySession()
         """The watched sessions, each with the changes that it had before. Those aren't this transaction's."""
-        self.shared: WeakSet[Session] = WeakSet()
+        self.shared: set[_Use] = set()
         """The sessions that another job, task or thread uses. That one may still commit."""
         self.dropped: dict[object, tuple[object, bool]] = {}
         """The changed objects of closed sessions, each with whether the handler certainly meant to save it."""
@@ -80,9 +92,9 @@ class Watch:
 
     def add(self, session: Session) -> None:
         """Begin to watch a session."""
-        session.info[_WATCH], self.earlier[session] = self, _changes(session)
+        _uses[session].watch, self.earlier[session] = self, _changes(session)
         if _has_other_users(session):
-            self.shared.add(session)
+            self.shared.add(_uses[session])
         elif self.earlier[session] and session.autoflush:
             session.autoflush = False  # or a query would write, and take locks that this transaction may need
             self._without_autoflush.append(session)
@@ -94,8 +106,8 @@ class Watch:
         """Raise `TransactionMisuse` if another session has lost a change. Otherwise finish the transaction."""
         merged = self.transaction.merged
         lost = [each for state, (each, is_meant) in self.dropped.items() if is_meant and state not in merged]
-        for session in list(self.earlier):
-            if session not in self.shared and (unsaved := self._unsaved(session)):
+        for session in self.earlier.sessions():
+            if _uses[session] not in self.shared and (unsaved := self._unsaved(session)):
                 lost += unsaved
                 with suppress(Exception), self.transaction.allowing_rollback():  # it may use the handler's connection
                     session.rollback()  # or a long-lived session would carry the changes into the next attempt
@@ -107,14 +119,15 @@ class Watch:
                 "be lost. Make them through ctx.session or ctx.asession. To discard them, roll that session back."
             )
         self.transaction.finish()
+        self.is_finished = True
         self.is_open = False  # Django's `on_commit` callbacks run before `close`
 
     def close(self) -> bool:
         """Stop watching. Return whether any session, open or closed, has left a change unsaved."""
-        self.is_open, self._kept, sessions = False, [], list(self.earlier)
+        self.is_open, self._kept, sessions = False, [], self.earlier.sessions()
         for session in sessions:
             vars(session).pop("_close_impl", None)
-            session.info.pop(_WATCH, None)
+            _uses[session].watch = None
         while self._without_autoflush:
             self._without_autoflush.pop().autoflush = True
         self.is_same = partial(self.is_same, may_connect=False)  # an async engine can't connect from here
@@ -137,7 +150,7 @@ class Watch:
     def _close_session(self, session: Session, close: Any, old_error: object, *args: Any, **kwargs: Any) -> None:
         # The handler may catch a new exception, and mean to do without the changes. An async session can't see it.
         is_new = sys.exception() is not None and sys.exception() is not old_error
-        is_meant = not is_new and async_session(session) is None and _watch_here() is self
+        is_meant = not is_new and not _is_async(session) and _watch_here() is self
         is_meant = is_meant and not _has_other_users(session)
         self.dropped.update({instance_state(each): (each, is_meant) for each in self._unsaved(session)})
         close(*args, **kwargs)
@@ -148,8 +161,8 @@ def watching(db: Database, job: str, transaction: HandlerTransaction) -> Generat
     """Watch the sessions that the block uses. At its end, warn of their writes and unsaved changes, once per job."""
     _watch.set(watch := Watch(db, transaction))
     try:
-        if (attempt := current.get()) is not None:
-            for session in list(_used.get(attempt, ())):
+        if (attempt := current.get()) is not None and attempt in _used:
+            for session in _used[attempt].sessions():
                 _on_use(session)
         yield watch
     finally:
@@ -157,6 +170,8 @@ def watching(db: Database, job: str, transaction: HandlerTransaction) -> Generat
             db.warn_once(UNSAVED, job)
         if watch.has_written:
             db.warn_once(WROTE, job)
+        if watch.has_undone_joins and watch.is_finished:  # a failed attempt undoes all its writes anyway
+            db.warn_once(UNDONE, job)
 
 
 def _changes(session: Session) -> dict[object, list[object]]:
@@ -167,6 +182,13 @@ def _changes(session: Session) -> dict[object, list[object]]:
         values = [value for history in histories for value in (*history.added, *history.deleted)]
         changes[instance_state(each)] = [each, *values]
     return changes
+
+
+def _is_async(session: Session) -> bool:
+    try:
+        return async_session(session) is not None
+    except TypeError:  # SQLAlchemy needs a hash for that, so an `AsyncSession` can't wrap a session without one
+        return False
 
 
 def _task_or_thread() -> object:
@@ -183,31 +205,42 @@ def _watch_here() -> Watch | None:
 
 def _has_other_users(session: Session) -> bool:
     """Return whether another running attempt, or code outside of any job, may still commit the session."""
-    attempts = list(session.info.get(_USERS, ()))
-    return session not in _only_in_jobs or any(each is not current.get() and each.ended is None for each in attempts)
+    use = _uses[session]
+    running = [each for each in list(use.attempts) if each.ended is None]
+    return not use.is_only_in_jobs or any(each is not current.get() for each in running)
+
+
+def _use_of(session: Session) -> _Use:
+    if (use := _uses.get(session)) is None:
+        use = _uses[session] = _Use()
+    return use
 
 
 @event.listens_for(Session, "after_transaction_create")
 def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None and current.get() is not None:
-        _only_in_jobs.add(session)
+        _use_of(session).is_only_in_jobs = True
     _on_use(session)
 
 
 def _on_use(session: Session) -> None:
-    attempt, watch, owner = current.get(), _watch_here(), session.info.get(_WATCH)
+    attempt, watch = current.get(), _watch_here()
+    if attempt is None and watch is None and _uses.get(session) is None:
+        return
     if watch is not None and session is watch.transaction.orm_session:
         return
+    use = _use_of(session)
     if attempt is None:
-        _only_in_jobs.discard(session)
-    elif attempt not in session.info.get(_USERS, ()):
-        session.info.setdefault(_USERS, WeakSet()).add(attempt)
-        _used.setdefault(attempt, WeakSet()).add(session)
+        use.is_only_in_jobs = False
+    elif attempt not in use.attempts:
+        use.attempts.add(attempt)
+        _used.setdefault(attempt, BySession())[session] = use
+    owner = use.watch
     if owner is None and watch is not None:
         watch.add(session)
     for each in filter(None, (owner, watch)):
         if owner not in {None, watch} or _task_or_thread() is not each.caller:
-            each.shared.add(session)
+            each.shared.add(use)
 
 
 @event.listens_for(Session, "before_attach")
@@ -218,15 +251,33 @@ def _on_attach(session: Session, instance: object) -> None:
 
 
 @event.listens_for(Session, "after_begin")
-def _on_begin(session: Session, _transaction: object, conn: Connection) -> None:
-    """Watch a session's statements. Its own events miss queries, the `bulk_*` methods and enqueues."""
-    if _USERS in session.info and ((watch := _watch_here()) is None or conn is not watch.transaction.sync):
+def _on_begin(session: Session, transaction: SessionTransaction, conn: Connection) -> None:
+    watch = _watch_here()
+    if watch is not None and conn is watch.transaction.sync:
+        is_savepoint = session.join_transaction_mode.endswith("savepoint") and conn.in_nested_transaction()
+        if is_savepoint and transaction.parent is None:
+            watch.savepoints[transaction] = watch.transaction.joins
+    elif _uses.get(session) is not None:
+        # The session's own events miss queries, the `bulk_*` methods and enqueues.
         _session_of[conn] = ref(session)
         listen(conn, "before_cursor_execute", _before_statement)
+
+
+@event.listens_for(Session, "after_commit")
+def _on_commit(session: Session) -> None:
+    if (watch := _watch_here()) is not None and not session.in_nested_transaction():
+        watch.savepoints.pop(session.get_transaction(), None)
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _on_end(_session: Session, transaction: SessionTransaction) -> None:
+    """Note if a session's savepoint has ended without a commit, and taken a plain enqueue with it."""
+    if (watch := _watch_here()) is not None and transaction in watch.savepoints:
+        watch.has_undone_joins |= watch.transaction.joins > watch.savepoints.pop(transaction)
 
 
 def _before_statement(conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
     if (session := _session_of[conn]()) is not None:
         _on_use(session)
-    if (watch := _watch_here()) is not None and conn is not watch.transaction.sync and _WRITE.match(statement):
+    if (watch := _watch_here()) is not None and conn is not watch.transaction.sync and is_write(statement):
         watch.has_written |= watch.is_same(conn.engine)  # before it runs, because on SQLite it times out

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class TaskOwner(Protocol):
     """The part of an attempt that its tasks and log records use."""
 
-    enqueued_outside_steps: str | None
+    write_outside_steps: str | None
 
     @property
     def ended(self) -> float | None:
@@ -74,10 +74,10 @@ def open_here() -> HandlerTransaction | None:
     return None if attempt is None or attempt.ended is not None else attempt.transaction
 
 
-def note_enqueue(job: str) -> None:
-    """Tell the current attempt, if any, of an enqueue outside of its steps. The next attempt would repeat that."""
+def note_write(what: str) -> None:
+    """Tell the current attempt, if any, of a write outside of its steps. The next attempt would repeat that."""
     if (attempt := current.get()) is not None and inside_step.get() is None:
-        attempt.enqueued_outside_steps = job
+        attempt.write_outside_steps = what
 
 
 class StrayExit(Exception):  # noqa: N818 - named after SystemExit

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import PurePath
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session, scoped_session
 
 H = TypeVar("H")
-OnInsert: TypeAlias = Callable[["Subscription[Any]", Connection], None]
+AroundInsert: TypeAlias = Callable[["Subscription[Any]", object, Connection], AbstractContextManager[None]]
 """A callback that gets the subscription, and the connection that has inserted a row."""
 
 
@@ -79,7 +80,7 @@ class Subscription(Generic[H]):
     """Whether the handler takes the row itself, because the table has no payload."""
     _signature: Signature
     _codec: Codec | None
-    _on_insert: OnInsert
+    _around_insert: AroundInsert
 
     def __repr__(self) -> str:
         return f"<Subscription {self.name!r} ({PurePath(self._site.file).name}:{self._site.line})>"
@@ -159,9 +160,8 @@ class Subscription(Generic[H]):
 
     def _insert(self, caller: Session | scoped_session[Any] | Connection, row: Insert) -> Any:
         conn = caller if isinstance(caller, Connection) else caller.connection(bind_arguments={"clause": row})
-        with guarding(conn):
+        with guarding(conn), self._around_insert(self, caller, conn):
             result = caller.execute(row)
-            self._on_insert(self, conn)
         return new_id(self.table, result)
 
     def _row(self, value: object, columns: Mapping[str, object], what: str) -> Insert:
@@ -181,7 +181,7 @@ def subscription(
     options: Mapping[str, object],
     *,
     database: str,
-    on_insert: OnInsert,
+    around_insert: AroundInsert,
 ) -> Subscription[Any]:
     """Create the subscription for `handler`, declared in `frame`. `database` is the `JobGroup`'s default.
 
@@ -226,7 +226,7 @@ def subscription(
         _takes_row=codec is not None and "payload" not in table._roles,
         _signature=signature,
         _codec=codec,
-        _on_insert=on_insert,
+        _around_insert=around_insert,
     )
 
 
