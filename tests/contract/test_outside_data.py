@@ -65,7 +65,7 @@ class Plugins(pydantic.BaseModel, defer_build=True):
 @pytest.fixture
 def imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], set[str]]]:
     """Import the package `vendor`. Return a function that lists which of its modules were imported since."""
-    for name in ("script", "types/audio", "types/__main__", "typesetter", "unused/types/audio"):
+    for name in ("script", "types/audio", "types/__main__", "typesetter", "unused/types/audio", "_own/types"):
         file = tmp_path / "vendor" / f"{name}.py"
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(MODEL)
@@ -183,7 +183,7 @@ def test_forwarded_headers_dont_pass_for_an_adapters(shop: Shop) -> None:
 
 
 def test_a_stored_name_imports_nothing(imported: Any) -> None:
-    modules = ("script", "typesetter", "types.__main__", "types..script", "unused.types.audio")
+    modules = ("script", "typesetter", "types.__main__", "types..script", "unused.types.audio", "_own.types")
     paths = [*(f"vendor.{each}:Quote" for each in modules), "vendor:script.Quote", "vendor:lazy", "vendor:lazy.Quote"]
     rows = [row(tag, path, {}) for path in paths for tag in ("$model", "$enum")]
     for stored in (*rows, row("$model", f"{__name__}:Plugins", {"all": [{"code": "vendor.script"}]})):

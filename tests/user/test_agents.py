@@ -196,17 +196,30 @@ def test_a_reply_is_a_signal_a_published_value_and_a_result(llm: Llm) -> None:  
             assert described(relay.result(id)) == described(relay.published(shown, id=id)) == described(reply)
 
 
-FRESH_WORKER = """
+LAZY_OPENAI = """
 import sys
 from openai import OpenAI
+
+client = OpenAI()
+ask = lambda: client.conversations.create()
+assert "openai.types.conversations" not in sys.modules
+"""
+LAZY_GEMINI = """
+import sys
+from google.genai import Client
+
+client = Client(api_key="none", http_options=dict(base_url="{url}"))
+ask = lambda: client.interactions.create(model="m", input="hello")
+assert "google.genai._gaos" not in sys.modules
+"""
+FRESH_WORKER = """
 from rowlock import App, Context, Signal
 
-app, client, go = App("sqlite:///jobs.db"), OpenAI(), Signal[None]("go")
-assert "openai.types.conversations" not in sys.modules
+app, go = App("sqlite:///jobs.db"), Signal[None]("go")
 
 @app.job(name="agent", max_attempts=1, timeout=300)
 def agent(ctx: Context) -> None:
-    reply = ctx.step("ask", lambda: client.conversations.create())
+    reply = ctx.step("ask", ask)
     ctx.wait_signal("approval", go, timeout="1h")
     print(type(reply).__name__, reply.id)
 
@@ -217,11 +230,21 @@ app.run_burst()
 """
 
 
-def test_a_fresh_worker_loads_a_reply_whose_module_the_sdk_imports_lazily(llm: Llm, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("sdk", "reply", "class_name"),
+    [
+        (LAZY_OPENAI, {"object": "conversation", "created_at": 1, "metadata": {}}, "Conversation"),
+        (LAZY_GEMINI, {"status": "completed", "steps": []}, "Interaction"),
+    ],
+    ids=["openai", "gemini"],
+)
+def test_a_fresh_worker_loads_a_reply_whose_module_the_sdk_imports_lazily(
+    llm: Llm, tmp_path: Path, sdk: str, reply: dict[str, Any], class_name: str
+) -> None:
     # contract: U3, Z4
-    llm.replies.append({"id": "c", "object": "conversation", "created_at": 1, "metadata": {}})
-    (tmp_path / "program.py").write_text(FRESH_WORKER)
-    for printed in ("", "Conversation c\n"):
+    llm.replies.append({"id": "c", **reply})
+    (tmp_path / "program.py").write_text(sdk.format(url=llm.url) + FRESH_WORKER)
+    for printed in ("", f"{class_name} c\n"):
         done = run_python("program.py", folder=tmp_path)
         assert (done.returncode, done.stdout) == (0, printed), done.stderr
 

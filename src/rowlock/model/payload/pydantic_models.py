@@ -20,6 +20,9 @@ from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.shape import TypeMismatch
 from rowlock.model.stored_names import imported_class
 
+_PUBLIC_PACKAGES = {"google.genai._gaos": "google.genai"}
+"""For a private package with an SDK's `types`, the package that programs import."""
+
 
 def is_model(cls: Any) -> bool:
     """Return whether this is a subclass of pydantic 2's `BaseModel`."""
@@ -161,6 +164,7 @@ def class_at(path: str, is_wanted: Callable[[Any], bool] = is_model) -> Any:
 def _is_types_module(module: str) -> bool:
     """Return whether this is `types` of an imported package, or a module below it. SDKs load these lazily."""
     package, types, _ = f"{module}.".partition(".types.")
+    package = _PUBLIC_PACKAGES.get(package, package)
     return bool(types) and package in sys.modules and _is_module_name(module)
 
 
