@@ -106,6 +106,20 @@ def test_an_ended_job_in_the_snapshot_is_no_duplicate(app: App, engine: sa.Engin
 
 
 @on_servers
+def test_an_ended_job_is_no_duplicate_beside_own_keys(app: App, engine: sa.Engine) -> None:  # contract: E4
+    old = reschedule(app, "ended")
+    app.jobs.cancel(replayed := reschedule(app, "replayed"))
+    with engine.begin() as conn, app.bind(conn):
+        conn.exec_driver_sql("SELECT COUNT(*) FROM rowlock_job")
+        app.jobs.cancel(old, detached=True)
+        app.jobs.replay(replayed)
+        remind.using(key="own").enqueue()
+        made = app.enqueue_many([remind.using(key=key).prepare() for key in ("ended", "replayed", "own")])
+    assert [job.created for job in made] == [True, False, False]
+    assert pending(app) == sorted(job.id for job in made)
+
+
+@on_servers
 def test_a_key_of_another_transaction_is_still_busy(impatient: App, engine: sa.Engine) -> None:  # contract: E4
     with engine.connect() as pooled, engine.connect() as other:
         conn = pooled.connection.driver_connection  # Rowlock doesn't learn when its transactions end
