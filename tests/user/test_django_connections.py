@@ -549,3 +549,43 @@ def test_atomic_reschedules_a_key_twice(database: Database, tmp_path: Path) -> N
         """,
         migrate=True,
     )
+
+
+@pytest.mark.databases("mariadb", reason="C7: only MariaDB has innodb_snapshot_isolation")
+def test_a_task_commits_although_its_row_is_newer_than_its_snapshot(database: Database, tmp_path: Path) -> None:
+    # contract: C7, G2
+    if not database.server.run("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"):
+        pytest.skip("C7: this server has no innodb_snapshot_isolation")
+    options = {"isolation_level": "repeatable read", "init_command": "SET innodb_snapshot_isolation = ON"}
+    Site(tmp_path, database.url, settings=f"DB['OPTIONS'].update({options})").run(
+        """
+        from rowlock import Context
+
+        values = []
+
+        def note_setting():
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT COUNT(*) FROM rowlock_job")
+                cursor.execute("SELECT @@innodb_snapshot_isolation")
+                values.append(cursor.fetchone()[0])
+
+        def work(id):
+            note_setting()  # takes the snapshot
+            like_a_renewal = f"UPDATE rowlock_job SET max_attempts = 2 WHERE id = {id}"
+            app.database.run(lambda conn, _: conn.exec_driver_sql(like_a_renewal))
+            transaction.on_commit(note_setting)
+
+        @app.job(name="whole", max_attempts=1, timeout=60, transactional=True)
+        def whole(ctx: Context): work(ctx.id)
+
+        @app.job(name="step", max_attempts=1, timeout=60)
+        def step(ctx: Context): ctx.transaction("work", work, ctx.id)
+
+        whole.enqueue()
+        step.enqueue()
+        app.run_burst()
+        assert [job.state for job in app.jobs.list().items] == ["succeeded"] * 2
+        assert values == [1] * 4, values
+        """,
+        migrate=True,
+    )

@@ -72,6 +72,10 @@ class Vendor:
         """Return a context manager in which Django's connection can send and receive all characters."""
         return nullcontext()
 
+    def without_snapshot_isolation(self, wrapper: Any) -> AbstractContextManager[None]:
+        """Return a context manager in which MariaDB lets a transaction lock rows that are newer than its snapshot."""
+        return nullcontext()
+
     def autocommits(self, raw: Any) -> bool:
         """Return whether a driver connection is in autocommit mode, without a query."""
         raise NotImplementedError
@@ -209,6 +213,28 @@ class MySQL(Vendor):
             with suppress(wrapper.Database.Error), closing(raw.cursor()) as cursor:  # Django replaces a broken one
                 raw.set_character_set(charset)
                 cursor.execute("SET collation_connection = %s", collation)
+
+    @override
+    @contextmanager
+    def without_snapshot_isolation(self, wrapper: Any) -> Generator[None]:
+        if not self._has_snapshot_isolation(wrapper):
+            yield
+            return
+        raw = wrapper.connection
+        with wrapper.wrap_database_errors, closing(raw.cursor()) as cursor:
+            cursor.execute("SET SESSION innodb_snapshot_isolation = OFF")
+        try:
+            yield
+        finally:
+            with suppress(wrapper.Database.Error), closing(raw.cursor()) as cursor:  # Django replaces a broken one
+                cursor.execute("SET SESSION innodb_snapshot_isolation = ON")
+
+    def _has_snapshot_isolation(self, wrapper: Any) -> bool:
+        if wrapper.isolation_level == "read committed" or not wrapper.mysql_is_mariadb:
+            return False
+        with wrapper.wrap_database_errors, closing(wrapper.connection.cursor()) as cursor:
+            cursor.execute("SHOW SESSION VARIABLES LIKE 'innodb_snapshot_isolation'")  # an older server has no row
+            return any(value == "ON" for _, value in cursor.fetchall())
 
     @override
     def autocommits(self, raw: Any) -> bool:

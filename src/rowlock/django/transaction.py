@@ -114,7 +114,11 @@ class AtomicTransaction(HandlerTransaction):
     @override
     @contextmanager
     def _own_statements(self) -> Generator[None]:
-        with qualifying(self.sync, self.db), self._vendor.unicode(self._wrapper):
+        with (
+            qualifying(self.sync, self.db),
+            self._vendor.unicode(self._wrapper),
+            self._vendor.without_snapshot_isolation(self._wrapper),  # each renewal has changed the job's row
+        ):
             yield
 
     @override
