@@ -170,6 +170,23 @@ def test_the_point_of_no_return_drops_it(orders: Orders) -> None:
     assert (orders.state(id), orders.calls) == ("succeeded", ["ship"])
 
 
+@pytest.mark.parametrize(("script", "refunds"), [("10m refund point > slow ship", []), ("10m refund > slow ship", [0])])
+def test_only_the_parents_point_protects_what_a_child_ships(orders: Orders, script: str, refunds: list[int]) -> None:
+    orders.start(script, 1)
+    assert (orders.calls[:2], orders.refunds) == (["slow", "ship"], refunds)
+
+
+@pytest.mark.parametrize(("forced", "refunds"), [(2, []), (1, [1]), (0, [1, 0])])
+def test_forced_cancels_keep_overdue_sagas_from_refunding(orders: Orders, forced: int, refunds: list[int]) -> None:
+    orders.start("7d refund > refund signal")
+    orders.t.advance(days=8)  # as after a restore, before a worker starts
+    child, parent = orders.jobs.list().items
+    for job in [parent, child][:forced]:
+        orders.jobs.cancel(job.id, force=True)
+    orders.wait(0)
+    assert (orders.state(parent.id), orders.refunds) == ("cancelled", refunds)
+
+
 def test_a_childs_deadline_is_a_decision(orders: Orders) -> None:
     assert (orders.state(orders.start(f"refund > {SAGA}", 7)), orders.refunds) == ("dead", [1, 0])
 
