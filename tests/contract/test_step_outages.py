@@ -95,3 +95,21 @@ async def test_a_step_that_ends_its_own_session_uses_up_its_attempts(
     async with live.worker():
         assert (await live.ended(job)).state == "dead"
     assert (len(live.told("claimed")), len(failures)) == (1, 1)
+
+
+@pytest.mark.databases("postgresql", reason="U4: only PostgreSQL has `temp_file_limit`")
+async def test_a_query_that_exceeds_a_configured_limit_is_no_outage(
+    app_factory: Callable[..., App], database: Database, is_async: bool
+) -> None:  # contract: U4
+    live, failures = Live(app_factory, database), list[BaseException]()
+    live.app.on_failure(lambda error, _: failures.append(error))
+
+    def write(conn: sa.Connection) -> None:
+        conn.exec_driver_sql("SET LOCAL temp_file_limit = 0")
+        conn.exec_driver_sql("SET LOCAL work_mem = '64kB'")
+        conn.exec_driver_sql("SELECT count(*) FROM generate_series(1, 50000)")
+
+    job = workflow(live, write, is_async).enqueue()
+    async with live.worker():
+        assert (await live.ended(job)).state == "dead"
+    assert (len(live.told("claimed")), len(failures)) == (1, 1)

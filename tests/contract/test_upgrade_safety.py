@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +21,7 @@ from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import meta, migration
 from rowlock.store.migrations.migration import AddColumn, Backfill, Migration, SchemaChange
+from rowlock.store.sql_context import database_now
 from rowlock.testing import TestApp
 from support.cli import Result, commands
 from support.databases import Database
@@ -111,6 +115,35 @@ def test_writers_get_as_much_time_as_a_failed_try_has_blocked_them(db: Store, da
             pauses = wait_until(lambda: re.findall(r"(?i)sleep\((.*?)\)", " ".join(sent)))
         assert migrating.result() == ["migration next"]
     assert float(pauses[0]) == 1.1
+
+
+@SERVERS
+@pytest.mark.parametrize(("left_s", "shortest_s", "longest_s"), [(600, 200, 300), (-5, 900, 900), (9_000, 900, 900)])
+def test_a_lock_wait_ends_before_a_running_jobs_lease(
+    db: Store, database: Database, left_s: int, shortest_s: int, longest_s: int
+) -> None:  # contract: S1
+    expiry = db.run(database_now) + timedelta(seconds=left_s)
+    claim = schema.job.update().values(state="running", attempt=1, token="0" * 32, lease_expires_at=expiry)
+    db.run(lambda conn, _: conn.execute(claim).close())
+    with next_release(ADD), all_statements(database) as sent:
+        db.run(migrations.migrate, lock_wait_s=900)
+    before_the_step = " ".join(sent).partition("ADD COLUMN")[0]
+    number, unit = re.findall(r"lock_(?:wait_)?timeout = '?(\d+)(ms)?", before_the_step)[-1]
+    assert shortest_s <= int(number) / (1000 if unit else 1) <= longest_s
+
+
+@pytest.mark.databases("postgresql", reason="S1: the other servers notice a lost client by themselves")
+def test_a_killed_upgrade_stops_waiting_for_its_lock(app: App, db: Store, database: Database) -> None:
+    # contract: S1
+    app.close()
+    with next_release(ADD), open_transaction(database):
+        pid = forked(lambda: db.run(migrations.migrate, lock_wait_s=3_600))
+        try:
+            wait_until(database.waiting)
+        finally:
+            os.kill(pid, signal.SIGKILL)
+            ended(pid)
+        wait_until(lambda: not database.waiting())
 
 
 def test_the_lock_wait_is_checked_and_printed(db: Store, dialect: str, cli: Cli) -> None:

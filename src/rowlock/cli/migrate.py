@@ -49,7 +49,8 @@ LockWait = Annotated[
         metavar="DURATION",
         help="How long each try of an upgrade waits for a table's lock, such as 5s. The default is 100ms on "
         "PostgreSQL, 1s on MySQL and MariaDB, and at least 1m on SQLite. On a server, enqueues and workers wait "
-        "behind it, so stay below a third of your shortest lease, or pause the queues instead.",
+        "behind it, so stay below a third of your shortest lease, or pause the queues instead. Except with --sql, "
+        "a try ends early to protect the leases of jobs that are already running.",
     ),
 ]
 

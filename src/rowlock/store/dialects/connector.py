@@ -114,6 +114,9 @@ class ConnectorHooks(ABC):
     handler_session: ClassVar[str | None] = None
     """The statement that applies the session settings to each handler transaction behind a pooler."""
 
+    def watch_client(self, conn: Connection) -> None:  # noqa: B027 - optional
+        """Let the server end this session's statement if the client is gone."""
+
     def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:  # noqa: B027 - optional
         """Make a worker's new connection wait at most this long for any lock, also for that of a table."""
 

@@ -43,8 +43,8 @@ class OnlineDdl:
         """Configure the connection for migrations, and keep other processes from migrating during the block."""
         yield
 
-    def back_off(self, conn: Connection, lock_wait_s: float = 0) -> None:
-        """Wait before the next try for a lock."""
+    def back_off(self, conn: Connection, blocked_s: float = 0) -> None:
+        """Wait before the next try for a lock. The last try has blocked others for `blocked_s`."""
 
     def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
         """Pause, so that writers blocked by the last step can proceed."""
@@ -99,9 +99,9 @@ class _ServerOnlineDdl(OnlineDdl):
                     conn.execute(text(self.unlock), {"schema": db.schema})
             conn.invalidate()  # whatever has failed, the lock and the settings end with the session
 
-    def back_off(self, conn: Connection, lock_wait_s: float = 0) -> None:
+    def back_off(self, conn: Connection, blocked_s: float = 0) -> None:
         # The last try has blocked enqueues and lease renewals. They get at least as much time to catch up.
-        conn.exec_driver_sql(self.sleep.format(seconds=max(self.min_pause_s, lock_wait_s)))
+        conn.exec_driver_sql(self.sleep.format(seconds=max(self.min_pause_s, blocked_s)))
 
     def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
         """Do nothing, because the migration doesn't block writers."""

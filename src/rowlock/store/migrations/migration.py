@@ -12,15 +12,16 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from sqlalchemy import Column, Connection, inspect, text
+from sqlalchemy import Column, Connection, func, inspect, select, text
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
+from rowlock.store import schema
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.dialects.online_ddl import MAX_WAIT_S
 from rowlock.store.migrations import meta
-from rowlock.store.sql_context import SqlContext
+from rowlock.store.sql_context import SqlContext, database_now
 
 T = TypeVar("T")
 Sql = str | Callable[[Dialect], str]
@@ -226,20 +227,38 @@ def with_retries(
     deadline = time.monotonic() + max(MAX_WAIT_S, lock_wait_s)
     lost_races = 0
     while True:
+        began_at = time.monotonic()
         try:
-            for statement in online.limit_lock_wait(lock_wait_s):
+            for statement in online.limit_lock_wait(_within_leases(conn, db, lock_wait_s)):
                 conn.exec_driver_sql(statement)
             return work(conn, db)
         except DBAPIError as error:
             if db.dialect.errors.is_transient(error):
                 if time.monotonic() >= deadline:
                     raise
-                online.back_off(conn, lock_wait_s)
+                blocked_s = min(lock_wait_s, time.monotonic() - began_at)
+                online.back_off(conn, blocked_s)
             else:
                 lost_races += 1
                 if lost_races >= MAX_TRIES or not db.dialect.catalog.lost_migration_race(conn, db, error):
                     raise
                 online.back_off(conn)
+
+
+def _within_leases(conn: Connection, db: SqlContext, lock_wait_s: float) -> float:
+    """Shorten a lock wait to half of the time until the next lease expires, but not below the default.
+
+    Renewals wait behind a step that waits for its lock. Without them, running jobs would run again.
+    """
+    default_s = db.dialect.catalog.online_ddl.lock_wait_s
+    if lock_wait_s <= default_s or not db.dialect.catalog.has_table(conn, db, schema.job.name):
+        return lock_wait_s
+    now, expiry = database_now(conn, db), schema.job.c.lease_expires_at
+    next_expiry = conn.scalar(select(func.min(expiry)).where(text("state = 'running'"), expiry > now))
+    if next_expiry is None:
+        return lock_wait_s
+    safe_s = max(default_s, (next_expiry - now).total_seconds() / 2)
+    return min(lock_wait_s, safe_s)
 
 
 def parts(conn: Connection, db: SqlContext, table: str) -> set[str]:

@@ -131,6 +131,9 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     def on_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _own_settings(db.wait_ms, self.session_overrides, local=False))
 
+    def watch_client(self, conn: Connection) -> None:
+        conn.exec_driver_sql(f"SELECT {_watch_client(local=False)}")
+
     def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:
         if wait_ms < db.wait_ms:
             set_in_session(connection, db, _own_settings(wait_ms, self.session_overrides, local=False))

@@ -15,6 +15,7 @@ UNDEFINED_COLUMN = "42703"
 FAILED_TRANSACTION = "25P02"
 OUTAGE_CLASSES = ("08", "53", "57", "58")
 READ_ONLY = "25006"
+LIMIT_EXCEEDED = "53400"
 CANCELLED = "57014"
 """A statement was cancelled, for example by a handler's own statement_timeout."""
 
@@ -47,7 +48,9 @@ class PostgreSQLErrors(ErrorsHooks):
 
     def is_failing(self, error: BaseException) -> bool:
         state = self.code(error) or ""
-        return self.is_read_only(error) or (state.startswith(OUTAGE_CLASSES) and state != CANCELLED)
+        if state in {CANCELLED, LIMIT_EXCEEDED}:  # by `statement_timeout` or `temp_file_limit`, on a healthy server
+            return False
+        return self.is_read_only(error) or state.startswith(OUTAGE_CLASSES)
 
     def is_read_only(self, error: BaseException) -> bool:
         return self.code(error) == READ_ONLY
