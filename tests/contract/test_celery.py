@@ -382,6 +382,23 @@ def test_revoke_cancels_a_waiting_task_and_one_that_is_sent_later(shop: Shop, re
 
 
 @on_sqlite
+@pytest.mark.rest
+def test_saved_ids_revoke_one_customers_tasks_and_their_retries(shop: Shop):
+    # contract: Y4
+    @shop.task(bind=True)
+    def remind(self, customer):
+        raise self.retry(countdown=86_400)
+
+    saved, other = [remind.delay(4), remind.apply_async((4,), countdown=86_400)], remind.delay(42)
+    with shop.worker():
+        wait_until(lambda: len(shop.jobs(job="remind", state="retried")) == 2)
+    shop.celery.control.revoke([each.id for each in saved])
+    assert [each.state for each in saved] == ["REVOKED", "REVOKED"]
+    [left] = shop.jobs(job="remind", state="pending")
+    assert left.key.startswith(other.id)
+
+
+@on_sqlite
 def test_a_revocation_is_announced_by_a_worker_that_knows_the_task(shop: Shop, receive):
     # contract: Y4
     revoked = receive(signals.task_revoked)

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 H = TypeVar("H")
 AroundInsert: TypeAlias = Callable[["Subscription[Any]", object, Connection], AbstractContextManager[None]]
-"""A callback that gets the subscription, and the connection that has inserted a row."""
+"""Returns the block for an insert, given the subscription, what the caller passed, and its connection."""
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
