@@ -199,7 +199,7 @@ def test_a_call_becomes_one_job_that_ends_with_its_effect(recipe: Recipe, name: 
 def test_a_transactional_job_writes_once(recipe: Recipe, name: str, arguments: list[int], fault: str) -> None:
     getattr(recipe.load("transactions.md"), name).enqueue(*arguments)
     recipe.plan(fault, f"{name}(")
-    assert set(recipe.finish()) == {"succeeded"}
+    assert recipe.finish() == {"succeeded": 2 if name == "add_gift" else 1}  # a gift gets an invoice
     assert recipe.column("SELECT cents FROM customer_order") == [0]
 
 
@@ -450,3 +450,15 @@ def test_a_job_in_a_process_is_not_lost(recipe: Recipe, fault: str) -> None:
     if fault != "exception":
         recipe.workers[-1].signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
     assert recipe.finish() == {"succeeded": 1}
+
+
+@slow
+def test_a_cancel_by_header_outlasts_a_kill_and_spares_other_customers(recipe: Recipe) -> None:
+    page = recipe.load("search.md")
+    page.send_invoice.using(headers={"customer": "4"}).enqueue(1, "Jones")
+    recipe.plan("stall", "send_invoice(1,")
+    recipe.wait_for("fault at")
+    recipe.workers[-1].kill()
+    for _ in range(2):
+        recipe.script(recipe.block("customer=4"))
+    assert recipe.finish() == {"cancelled": 3, "succeeded": 2}

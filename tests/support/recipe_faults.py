@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import signal
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -45,5 +46,5 @@ def _cause(fault: str) -> None:
     if fault == "deploy":
         os.kill(os.getpgrp(), signal.SIGTERM)
     is_thread = asyncio._get_running_loop() is None
-    if is_thread and "CELERY_LOADER" not in os.environ:  # Celery's tasks get no request to stop
+    if is_thread and "celery" not in Path(sys.argv[0]).parts:  # Celery's tasks get no request to stop
         wait_until(lambda: current_context().stopping, 60)
