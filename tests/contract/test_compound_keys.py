@@ -274,6 +274,7 @@ def test_a_step_belongs_to_its_name_and_its_kind(shop: Shop) -> None:
     assert shop.run(id) == "dead"
     shop.t.jobs.replay(id, force=True)
     assert shop.count("rowlock_step WHERE status = 'again'") == 0
+    assert "alert" in shop.t.steps(id)
     assert shop.run(id) == "pending"
     shop.t.jobs.cancel(id)
     assert shop.run(id) == "cancelled"
@@ -329,6 +330,20 @@ def test_a_workflow_changes_no_row_of_its_twin(shop: Shop) -> None:
             shop.t.drain()
             assert (jobs.get(id).state, rows(twin)) == (state, before), action
         assert position(twins[0]) == position(twins[1]), action
+
+
+def test_only_its_own_compensations_make_a_job_a_saga(shop: Shop) -> None:
+    # contract: U19
+    @shop.job()
+    def order(ctx: Context, drops: bool) -> None:
+        ctx.add_compensation("refund", shop.day.prepare(1))
+        if drops:
+            ctx.drop_compensation("refund")
+        ctx.sleep("pause", "1d")
+
+    ids = [order.enqueue(drops).id for drops in (False, True)]
+    shop.t.drain()
+    assert [shop.t.jobs.get(id).compensation for id in ids] == ["outstanding", None]
 
 
 def test_a_forced_cancel_drops_only_the_compensation_that_its_job_runs(shop: Shop) -> None:
