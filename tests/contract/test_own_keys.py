@@ -120,6 +120,34 @@ def test_an_ended_job_is_no_duplicate_beside_own_keys(app: App, engine: sa.Engin
 
 
 @on_servers
+def test_an_ended_job_doesnt_stand_in_for_a_rival_that_rolls_back(impatient: App, engine: sa.Engine) -> None:
+    # contract: E4
+    old = reschedule(impatient)
+    with engine.begin() as conn, engine.connect() as rival:
+        conn.exec_driver_sql("SELECT COUNT(*) FROM rowlock_job")
+        impatient.jobs.cancel(old)
+        remind.using(key="k", connection=rival).enqueue()
+        with pytest.raises(DatabaseBusy):
+            remind.using(key="k", connection=conn).enqueue()
+        assert pending(impatient) == []  # Rowlock's own connection doesn't go on reading uncommitted rows
+        rival.rollback()
+        ids = [remind.using(key="k", connection=conn).enqueue().id for _ in range(2)]
+    assert ids == pending(impatient) * 2
+
+
+@on_servers
+def test_a_purged_job_is_no_duplicate_beside_own_keys(app: App, engine: sa.Engine) -> None:  # contract: E4
+    old = reschedule(app, "purged")
+    with engine.begin() as conn, app.bind(conn):
+        conn.exec_driver_sql("SELECT COUNT(*) FROM rowlock_job")
+        with engine.begin() as other:
+            other.exec_driver_sql(f"DELETE FROM rowlock_job WHERE id = {old}")
+        remind.using(key="own").enqueue()
+        made = app.enqueue_many([remind.using(key=key).prepare() for key in ("purged", "own")])
+    assert pending(app) == sorted(job.id for job in made)
+
+
+@on_servers
 def test_a_key_of_another_transaction_is_still_busy(impatient: App, engine: sa.Engine) -> None:  # contract: E4
     with engine.connect() as pooled, engine.connect() as other:
         conn = pooled.connection.driver_connection  # Rowlock doesn't learn when its transactions end

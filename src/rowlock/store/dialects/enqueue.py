@@ -113,6 +113,10 @@ class EnqueueHooks(ABC):
         """Return the active jobs that the caller's transaction sees, including its own. This never blocks."""
         return self.find_active(conn, jobs, keys)
 
+    def find_own_now(self, own: Connection, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+        """`find_own`, without the jobs that have ended since the caller's snapshot. `own` is Rowlock's connection."""
+        return self.find_own(conn, jobs, keys)
+
     @contextmanager
     def lock_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         """Lock these keys, so that only one caller at a time checks and inserts them.

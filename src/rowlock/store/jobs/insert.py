@@ -23,10 +23,9 @@ from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, Ins
 from rowlock.model.settlement import State
 from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
 from rowlock.store import schema
-from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.freed_keys import cancelled_by, freed, uncommitted_keys
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import KeyedJob, NewJob, uncached
+from rowlock.store.types import KeyedJob, NewJob
 
 CHUNK = 1_000
 """Max rows in one INSERT."""
@@ -179,7 +178,7 @@ class Insertion:
                 try:
                     if active is None:  # a key has an uncommitted enqueue, maybe the caller's own
                         self._reuse_freed_keys(own, conn)
-                        self._record_visible_duplicates(own, conn)
+                        self._record_duplicates(dialect.enqueue.find_own_now(own, conn, names, sorted(self._keyed)))
                     else:
                         self._record_committed_duplicates(conn, active)
                         self._record_duplicates(self._recent(own, sorted(self._keyed)))
@@ -226,18 +225,6 @@ class Insertion:
         """Record these jobs as duplicates, except those that the caller's transaction has cancelled."""
         own = freed(conn, self._db, [job.id for job in active])
         self._record_duplicates([job for job in active if job.id not in own])
-
-    def _record_visible_duplicates(self, own: Connection, conn: Connection) -> None:
-        """Record the jobs that the caller sees as duplicates, except those that have ended since its snapshot."""
-        dialect = self._db.dialect
-        seen = {job.id: job for job in dialect.enqueue.find_own(conn, self.job.names, sorted(self._keyed))}
-        if not seen:
-            return
-        committed = fetch(own, uncached(dialect.select_jobs("id, state", sorted(seen))))
-        ended = {seen[row.id].key for row in committed if row.state not in (State.PENDING, State.RUNNING)}
-        # A job that the caller has replayed looks ended, too, but its key is locked.
-        free = ended - dialect.enqueue.busy_keys(own, self._db, self.job.name, sorted(ended))
-        self._record_duplicates([job for job in seen.values() if job.key not in free])
 
     def _skip_busy_debounced(self, conn: Connection) -> None:
         """Insert no job for a debounced key that another transaction holds. A worker merges the stored call later."""

@@ -137,6 +137,20 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         is_locking = conn.get_isolation_level() == "SERIALIZABLE"
         return self.find_active(conn, jobs, keys, f"{self.for_share} SKIP LOCKED" if is_locking else "")
 
+    def find_own_now(self, own: Connection, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+        # `own` is in a transaction only if it is a test's one connection.
+        if not (self.keeps_snapshot(conn) and self.is_autocommit(own)):
+            return self.find_own(conn, jobs, keys)
+        found: Found = []
+        for part in batched(keys, max(1, MAX_VALUES // len(jobs))):
+            # A dirty read finds the jobs that have the keys now. A locking read of the caller would lock gaps.
+            own.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")  # only for the next statement
+            holders = {job.id: job for job in self.find_active(own, jobs, part)}
+            if holders:  # the caller doesn't see those that another transaction can still roll back
+                visible = self.dialect.select_jobs("id", sorted(holders), "pending", "running")
+                found += [holders[id] for id in conn.exec_driver_sql(visible).scalars()]
+        return found
+
     def find_recent(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
