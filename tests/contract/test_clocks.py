@@ -125,7 +125,7 @@ async def test_the_retry_delay_uses_the_database_clock(app_factory: AppFactory, 
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-@pytest.mark.parametrize("lease", [10, 30, 90])
+@pytest.mark.parametrize("lease", [90, 10, 30])
 def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: str, lease: int) -> None:
     # contract: R2, R3, L4
     if lease <= 30 and dialect == "sqlite":

@@ -70,6 +70,7 @@ def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> 
 
 @pytest.mark.sql
 @pytest.mark.usefixtures("no_time")
+@pytest.mark.rest
 def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> None:  # contract: O1
     for n in range(40):
         name = "hit" if n % 11 < 4 else "miss"

@@ -34,6 +34,7 @@ def rows_of(visitor: Visitor) -> Rows:
 
 
 @pytest.mark.sql
+@pytest.mark.rest
 def test_each_count_leads_to_its_jobs(app_factory: Callable[..., App], jobs: JobGroup) -> None:  # contract: D7
     seen: list[Rows] = []
 

@@ -442,6 +442,7 @@ def test_a_given_engine_is_migrated_and_empty(news: News, engine: sa.Engine) -> 
 
 @pytest.mark.core
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite closes no connection")
+@pytest.mark.rest
 def test_a_case_outlasts_its_idle_connections(
     news: News, database: databases.Database, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -457,6 +458,7 @@ def test_a_case_outlasts_its_idle_connections(
 
 
 @pytest.mark.core
+@pytest.mark.rest
 async def test_a_case_takes_concurrent_async_calls(news: News, engine: sa.Engine) -> None:
     # contract: X1
     publish = declared(news)

@@ -103,6 +103,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     assert f"| {title} | {figure} |" in page.read_text()
 
 
+@pytest.mark.rest
 def test_publishing_fills_the_other_tables(tmp_path: Path) -> None:
     runs = [[{"jobs_per_s": 601, "enqueues_per_s": 602}, {"jobs_per_s": 701, "enqueues_per_s": 702}]]
     found = [

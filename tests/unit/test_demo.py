@@ -80,6 +80,7 @@ def masked(text: str, home: Path) -> str:
     return re.sub(r"\d+(\.\d+)?", "#", re.sub(r"(?m)^ +(?=\d)", "  ", text))
 
 
+@pytest.mark.rest
 def test_the_demo_runs_with_plain_output(played: tuple[Path, str]) -> None:
     home, printed = played
     assert masked(printed, home) == PLAIN

@@ -124,6 +124,8 @@ def documented() -> Iterator[tuple[Any, str]]:
         if not inspect.isclass(value):
             continue
         for name, method in inspect.getmembers(value, inspect.isroutine):
+            if not callable(method):  # a cached property
+                continue
             if not (getattr(method, "__module__", None) or "").startswith("rowlock"):
                 continue
             if name == "__init__":
