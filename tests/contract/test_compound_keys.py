@@ -58,7 +58,7 @@ from support.queue_tables import Hand, Instant, Queue, every_form
 from support.shop import Shop, only_logic, open_shop
 
 shop = pytest.fixture(open_shop)
-PAID, SHIPPED = Signal[str]("paid"), Signal[str]("shipped")
+PACKED, SHIPPED = Signal[str]("packed"), Signal[str]("shipped")
 STAGE, OWNER = Published[str]("stage"), Published[str]("owner")
 HOUR = timedelta(hours=1)
 OTHER_FINGERPRINT = "e" * 64
@@ -180,7 +180,7 @@ def test_operations_find_a_job_by_its_name_and_its_key(shop: Shop) -> None:
     orders, jobs = declare(shop, order), shop.t.jobs
     ids = [each.enqueue().id for each in orders]
     shop.t.drain()
-    assert [each.signal(PAID, "yes") for each in orders] == ids
+    assert [each.signal(PACKED, "yes") for each in orders] == ids
     for id, (name, key) in zip(ids, NAMES_AND_KEYS, strict=True):
         assert [int(each.published(STAGE)) for each in orders] == ids
         assert [each.id for each in jobs.list(job=name, key=key).items] == [id]
@@ -188,7 +188,7 @@ def test_operations_find_a_job_by_its_name_and_its_key(shop: Shop) -> None:
         assert jobs.cancel(job=name, key=key).ids == (id,)
     assert [int(each.published(STAGE)) for each in orders] == [jobs.get(id).priority for id in ids] == ids
     with pytest.raises(NotFound):
-        shop.day.signal(PAID, "yes", id=ids[0])
+        shop.day.signal(PACKED, "yes", id=ids[0])
     with pytest.raises(NotFound):
         shop.day.published(STAGE, id=ids[0])
     assert list(jobs.replay(state="cancelled").ids) == ids
@@ -220,11 +220,11 @@ def test_a_signal_repeats_only_with_the_same_job_name_and_dedupe(shop: Shop) -> 
     # contract: U8
     @shop.job()
     def order(ctx: Context) -> None:
-        for step, signal in (("deposit", PAID), ("shipment", SHIPPED), ("rest", PAID)):
+        for step, signal in (("deposit", PACKED), ("shipment", SHIPPED), ("rest", PACKED)):
             ctx.wait_signal(step, signal, timeout="1d")
 
     first, second = order.enqueue().id, order.enqueue().id
-    for id, signal, dedupe in reversed(neighbours((first, second), (PAID, SHIPPED), ("7", "8"))):
+    for id, signal, dedupe in reversed(neighbours((first, second), (PACKED, SHIPPED), ("7", "8"))):
         for _ in range(2):
             order.signal(signal, f"{id} {signal.name} {dedupe}", id=id, dedupe=dedupe)
     order.signal(SHIPPED, f"{second} shipped 7", id=second, dedupe="7")
@@ -232,24 +232,24 @@ def test_a_signal_repeats_only_with_the_same_job_name_and_dedupe(shop: Shop) -> 
     taken = [
         json.loads(step.value) for id in (first, second) for step in shop.t.steps(id).values() if step.status == "done"
     ]
-    of_first = [f"{first} paid 8", f"{first} shipped 7", f"{first} paid 7"]
-    assert taken == [*of_first, f"{second} paid 7", f"{second} shipped 7"]
+    of_first = [f"{first} packed 8", f"{first} shipped 7", f"{first} packed 7"]
+    assert taken == [*of_first, f"{second} packed 7", f"{second} shipped 7"]
 
 
 def test_a_signal_wakes_only_its_job_and_only_for_its_name(shop: Shop) -> None:
     # contract: U8, U9
     @shop.job()
     def order(ctx: Context, is_paid: bool) -> None:
-        ctx.wait_signal("wait", SHIPPED if is_paid else PAID, timeout="1d")
+        ctx.wait_signal("wait", SHIPPED if is_paid else PACKED, timeout="1d")
 
-    unpaid, paid = order.enqueue(False).id, order.enqueue(True).id
+    unpaid, packed = order.enqueue(False).id, order.enqueue(True).id
     shop.t.drain()
     order.signal(SHIPPED, "yes", id=unpaid)
     assert shop.t.drain() == 0
     [unread] = shop.t.app.steps.get(unpaid).signals
-    assert not shop.t.app.steps.get(paid).signals
+    assert not shop.t.app.steps.get(packed).signals
     with pytest.raises(NotFound):
-        shop.t.app.steps.discard_signal(paid, unread.id)
+        shop.t.app.steps.discard_signal(packed, unread.id)
 
 
 @pytest.mark.sql
@@ -293,7 +293,7 @@ def test_a_workflow_changes_no_row_of_its_twin(shop: Shop) -> None:
         if not is_paid:
             ctx.add_compensation("dropped", shop.day.prepare(1))
             ctx.drop_compensation("dropped")
-            ctx.wait_signal("payment", PAID, timeout="1d")
+            ctx.wait_signal("payment", PACKED, timeout="1d")
             ctx.add_compensation("refund", shop.day.prepare(2))
             try:
                 ctx.step("charge", shop.note if str(ctx.id) in shop.calls else shop.fail, str(ctx.id))
@@ -318,7 +318,7 @@ def test_a_workflow_changes_no_row_of_its_twin(shop: Shop) -> None:
         (jobs.run_now, "pending"),
         (jobs.cancel, "cancelled"),
         (partial(jobs.replay, restart=True), "pending"),
-        (lambda job: order.signal(PAID, "yes", id=job), "dead"),
+        (lambda job: order.signal(PACKED, "yes", id=job), "dead"),
         (partial(jobs.replay, force=True), "pending"),
         (jobs.run_now, "pending"),
         (jobs.cancel, "cancelled"),
