@@ -136,6 +136,20 @@ def test_an_ended_job_doesnt_stand_in_for_a_rival_that_rolls_back(impatient: App
 
 
 @on_servers
+def test_an_ended_job_doesnt_stand_in_for_a_cancelled_successor(app: App, engine: sa.Engine) -> None:  # contract: E4
+    for key in ("freed", "taken"):
+        reschedule(app, key)
+    with engine.begin() as conn:
+        conn.exec_driver_sql("SELECT COUNT(*) FROM rowlock_job")
+        successor = reschedule(app, "freed")
+        with app.bind(conn):
+            app.jobs.cancel(successor)
+            reschedule(app, "taken")
+            made = app.enqueue_many([remind.using(key=key).prepare() for key in ("freed", "taken")])
+    assert pending(app) == sorted(job.id for job in made)
+
+
+@on_servers
 def test_a_purged_job_is_no_duplicate_beside_own_keys(app: App, engine: sa.Engine) -> None:  # contract: E4
     old = reschedule(app, "purged")
     with engine.begin() as conn, app.bind(conn):

@@ -185,7 +185,7 @@ class Insertion:
                         self._insert_keyed(conn, own)
                         # If a key that the caller has freed is taken, the caller has enqueued it again already.
                         if retaken := [job.key for job in active if job.key in self._keyed]:
-                            self._record_duplicates(dialect.enqueue.find_own(conn, names, retaken))
+                            self._record_duplicates(dialect.enqueue.find_own_now(own, conn, names, retaken))
                 except DBAPIError as error:
                     return error
                 if active is None:
