@@ -126,10 +126,7 @@ async def test_a_server_that_dies_in_a_transactional_job_costs_no_attempt(
         await live.app.aclose()
     assert runs == [1, 1]
     assert not [line for line in caplog.records if line.levelno >= logging.ERROR]
-    assert (
-        f"attempt 1 was rolled back, and isn't counted: Database 'default' ({database.dialect}://127.0.0.1"
-        in caplog.text
-    )
+    assert f"attempt 1 was rolled back by an outage: Database 'default' ({database.dialect}://127.0.0.1" in caplog.text
 
 
 def fail_with(conn: sa.Connection, _db: object, number: int) -> None:

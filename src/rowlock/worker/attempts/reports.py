@@ -61,7 +61,7 @@ def call_failure_hooks(
 def log_undone(db: Database, record: Claimed, error: BaseException) -> None:
     """Log that an outage has rolled back the handler's transaction."""
     log.warning(
-        "%s: attempt %d was rolled back, and isn't counted: %s",
+        "%s: attempt %d was rolled back by an outage: %s",
         job_label(record.id, record.job, db.name, record.is_row),
         record.attempt,
         unavailable(db, error),
