@@ -31,6 +31,7 @@ from rowlock.features.steps.statements import Statements
 from rowlock.store import schema
 from rowlock.store.connections import sqlite_writer
 from rowlock.store.connections.database import Database as Store
+from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.store.types import JOINED
 from rowlock.testing.databases import CaseDatabase
 from support.databases import Database
@@ -140,7 +141,7 @@ class AllOrNothing:
         current = self._tries.get(threading.get_ident())
         if current is None or current.has_failed or HARMLESS.search(statement):
             return
-        if (is_many or _only_locks(statement)) and not conn.info.get(JOINED) and conn._is_autocommit_isolation():
+        if (is_many or _only_locks(statement)) and not conn.info.get(JOINED) and driver_autocommits(conn):
             self._report("A lock, and a statement that runs once for each row, need a transaction:", [statement])
         if len(current.sent) > current.observed:
             self._observe(current)
