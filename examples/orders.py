@@ -6,6 +6,7 @@ import os
 from dataclasses import dataclass
 
 import sqlalchemy as sa
+from sqlalchemy.exc import IntegrityError
 
 from rowlock import App, Context, Dead, Signal
 
@@ -13,6 +14,7 @@ URL = os.environ.get("DATABASE_URL", "sqlite:///orders.db")
 app = App(URL, max_attempts=5, timeout=60)
 
 metadata = sa.MetaData()
+accepted = sa.Table("accepted_order", metadata, sa.Column("id", sa.Integer, primary_key=True))
 ledger = sa.Table("order_ledger", metadata, sa.Column("payment", sa.String(40)), sa.Column("cents", sa.Integer))
 
 
@@ -80,10 +82,29 @@ def fulfil(ctx: Context, order: int, cents: int, cool_off: str = "14d") -> str:
     return ctx.step("ship", ship, labels)
 
 
+def accept_order(engine: sa.Engine, order: int, cents: int, cool_off: str = "14d") -> int | None:
+    """Start an order, and return its job's id. Return None if the order has been accepted before.
+
+    The order's row refuses a repeated request. The job's key can't, because it is free again after a refund.
+    """
+    with engine.connect() as connection:
+        try:
+            connection.execute(accepted.insert().values(id=order))
+        except IntegrityError:
+            return None
+        job = fulfil.using(connection, key=f"order:{order}").enqueue(order, cents, cool_off)
+        connection.commit()
+    return job.id
+
+
 if __name__ == "__main__":
     app.migrate()
-    metadata.create_all(sa.create_engine(URL))
+    engine = sa.create_engine(URL)
+    metadata.create_all(engine)
+    order = 7
+    while (job := accept_order(engine, order, 1_990, cool_off="1s")) is None:
+        print(f"order {order} has been accepted before, so this demo takes the next one")
+        order += 1
     with app.worker_thread():
-        job = fulfil.using(key="order:7").enqueue(7, 1_990, cool_off="1s")
-        fulfil.using(key="order:7").signal(approval, Decision(approved=True, by="ada"))
-        print(fulfil.wait_result(job.id, timeout=60))
+        fulfil.using(key=f"order:{order}").signal(approval, Decision(approved=True, by="ada"))
+        print(fulfil.wait_result(job, timeout=60))

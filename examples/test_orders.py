@@ -20,7 +20,8 @@ def rowlock_app() -> App:
 def order(rowlock_test: TestApp) -> int:
     """An order that waits for its approval."""
     orders.metadata.create_all(rowlock_test.engine())
-    id = fulfil.using(key="order:7").enqueue(7, 500).id
+    id = orders.accept_order(rowlock_test.engine(), 7, 500)
+    assert id is not None
     rowlock_test.drain()
     return id
 

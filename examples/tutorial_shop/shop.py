@@ -52,15 +52,20 @@ def report(ctx: Context) -> None:
 packed = Signal[None]("packed")
 
 
+def charge(order_id: int, payment: str) -> None:
+    print(f"charging order {order_id}")
+
+
 @app.job(max_attempts=20)
-def refund(order_id: int) -> None:
+def refund(order_id: int, payment: str) -> None:
     print(f"refunding order {order_id}")
 
 
 @app.job
 def fulfil(ctx: Context, order_id: int) -> None:
-    ctx.add_compensation("refund", refund.prepare(order_id))
-    ctx.step("charge", print, f"charging order {order_id}")
+    payment = ctx.idempotency_key
+    ctx.add_compensation("refund", refund.prepare(order_id, payment))
+    ctx.step("charge", charge, order_id, payment)
     ctx.wait_signal("packed", packed, timeout="3d")
     ctx.point_of_no_return()
     ctx.step("ship", print, f"shipping order {order_id}")

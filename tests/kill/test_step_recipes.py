@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import sqlite3
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -9,9 +12,8 @@ import pytest
 
 from rowlock import Signal
 from support.llm import completion, serving
-from support.recipes import FAULTS, Recipe, every_fault
+from support.recipes import FAULTS, ROOT, Recipe, every_fault
 from support.waiting import in_threads
-from support.zygote import run_python
 
 pytestmark = pytest.mark.databases("sqlite", reason="the subject is the code of the pages, which use SQLite")
 slow = pytest.mark.slow  # together, these take minutes
@@ -37,12 +39,36 @@ def payments() -> list[str]:
     return [state for state in states if state != "open"]
 
 
+def arguments(recipe: Recipe, beginning: str) -> set[str]:
+    """Return the distinct arguments of the calls that begin like this."""
+    return {call.partition("(")[2] for call in recipe.effects(beginning)}
+
+
 def test_the_readme_charges_once_if_its_script_runs_twice(recipe: Recipe) -> None:
-    recipe.load("README.md", "from orders import app")
+    recipe.load("README.md", "from orders import app; from shop import Base")
     for _ in range(2):
-        run_python("approve.py", folder=recipe.folder)
+        recipe.script("import approve")
         recipe.finish()
-    assert recipe.effects(("charging", "shipping")) == ["charging 7", "shipping 7"]
+    assert recipe.effects(("charging", "shipping")) == ["charging 8", "shipping 8"]
+
+
+def test_the_readme_charges_a_refunded_order_only_after_a_restart(recipe: Recipe) -> None:
+    shop = recipe.load("README.md", "from orders import *; from shop import Base")
+    recipe.script("import approve")
+    job = recipe.table.one("shop.fulfil")
+    recipe.plan("stall", "charging")
+    recipe.wait_for("fault at")
+    recipe.workers[-1].kill()
+    recipe.app.jobs.cancel(job.id)
+    recipe.finish()
+    recipe.script("import approve")
+    assert recipe.finish() == {"cancelled": 1, "succeeded": 1}
+
+    recipe.app.jobs.replay(job.id, restart=True)
+    shop.fulfil.signal(shop.approval, None, id=job.id)
+    recipe.finish()
+    [voided], [paid] = arguments(recipe, "refund("), arguments(recipe, "charge(")
+    assert paid != voided
 
 
 @slow
@@ -52,7 +78,7 @@ def test_a_first_saga_ships_or_refunds(recipe: Recipe, source: str, fault: str) 
     names = "from orders import *" if source == "README.md" else "from shop import *\napproval = packed"
     shop = recipe.load(source, names)
     order = shop.fulfil.using(key="order:7")
-    recipe.plan(fault, "charging", "shipping")
+    recipe.plan(fault, "charge(", "shipping")
     for _ in range(2):
         order.enqueue(7)
         order.signal(shop.approval, None)
@@ -65,6 +91,8 @@ def test_a_first_saga_ships_or_refunds(recipe: Recipe, source: str, fault: str) 
     assert recipe.finish() == {"succeeded": 2, "cancelled": 1}
     story = dict.fromkeys(each.replace(" order", "") for each in recipe.effects(("charging", "shipping", "refunding")))
     assert list(story) == ["charging 7", "shipping 7", "charging 8", "refunding 8"]
+    assert len(arguments(recipe, "charge(7,")) == 1
+    assert arguments(recipe, "refund(") == arguments(recipe, "charge(8,")
 
 
 @slow
@@ -122,10 +150,12 @@ def order(ctx: Context):
 def test_the_order_example_books_and_refunds_once(recipe: Recipe, fault: str) -> None:
     shop = recipe.load("orders.py")
     recipe.plan(fault, "pay(", "book_back(")
-    [job, _] = [shop.fulfil.using(key="order:7").enqueue(7, 500) for _ in range(2)]
+    [job, _] = [shop.accept_order(recipe.engine, 7, 500) for _ in range(2)]
     recipe.until(lambda: recipe.table.states("orders.label")["succeeded"] == 3)
-    recipe.app.jobs.cancel(job.id)
+    recipe.app.jobs.cancel(job)
     recipe.finish()
+    shop.accept_order(recipe.engine, 7, 500)
+    assert recipe.table.states("orders.fulfil") == {"cancelled": 1}
     recipe.app.jobs.rerun(recipe.table.one("orders.refund").id)
     recipe.finish()
     assert recipe.column("SELECT cents FROM order_ledger") == [500, -500]
@@ -286,3 +316,36 @@ def test_a_buyer_who_clicks_twice_does_not_sign_for_the_seller(recipe: Recipe, f
     recipe.plan(fault, "contract(")
     shop.contract.signal(shop.seller_signed, None, id=job.id)
     assert (recipe.finish(), shop.contract.result(job.id)) == ({"succeeded": 1}, True)
+
+
+def copy_database(source: str, target: str) -> None:
+    with closing(sqlite3.connect(source)) as original, closing(sqlite3.connect(target)) as copy:
+        original.backup(copy)
+
+
+@slow
+def test_the_steps_after_a_restore_repeat_no_id_payment_or_parcel(recipe: Recipe) -> None:
+    shop, file = recipe.load("README.md", "from orders import *"), recipe.engine.url.database
+    shipped = shop.fulfil.enqueue(1)
+    recipe.until_waiting()
+    recipe.stop()
+    charged = shop.fulfil.enqueue(2)
+    copy_database(file, "backup.db")
+    lost = shop.fulfil.enqueue(3)
+    shop.fulfil.signal(shop.approval, None, id=shipped.id)
+    recipe.wait_for("charge(", 3)
+    recipe.wait_for("shipping 1")
+    recipe.stop()
+    copy_database("backup.db", file)
+
+    guide = (ROOT / "docs/guides/production/high-availability.md").read_text(encoding="utf-8")
+    recipe.table.write(*re.findall(r"`(UPDATE sqlite_sequence .*)`", guide))
+    recipe.app.jobs.cancel(shipped.id, force=True)
+    new = shop.fulfil.enqueue(4)
+    for job in (charged, new):
+        shop.fulfil.signal(shop.approval, None, id=job.id)
+    assert recipe.finish() == {"cancelled": 1, "succeeded": 2}
+    assert new.id > lost.id
+    first, repeated = recipe.effects("charge(2,")
+    assert first == repeated
+    assert sorted(recipe.effects(("shipping", "refunding"))) == ["shipping 1", "shipping 2", "shipping 4"]

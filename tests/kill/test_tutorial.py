@@ -228,7 +228,7 @@ def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_p
         person.does(block)
     person.sees("invoice for order 7")
     assert person.ends(signal.SIGTERM) == 0
-    assert person.does(burst).splitlines() == ["charging 7", "shipping 7"]
+    assert person.does(burst).splitlines() == ["charging 8", "shipping 8"]
 
     person.runs(["python", "-m", "django", "startproject", "mysite", "."])
     with (tmp_path / "mysite/settings.py").open("a") as file:
