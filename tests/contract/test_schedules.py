@@ -976,3 +976,29 @@ def test_a_run_keeps_its_scheduled_time(app_factory: Callable[..., App], engine:
             bill.using(headers=odd).enqueue()
             case.drain()
             assert seen[-1] == (case.now, odd)
+
+
+@pytest.mark.rest
+def test_the_scheduled_time_stays_out_of_filters_and_children(
+    app_factory: Callable[..., App], engine: sa.Engine
+) -> None:
+    # contract: T5
+    app, seen = app_factory(), []
+    customer = 'ä "\\/\x1f\x7f\u2028'
+
+    @app.job(**POLICY, name="mail")
+    def mail(ctx: Context) -> None:
+        seen.append(ctx.run_at)
+
+    @app.job(**POLICY, name="bill")
+    def bill(ctx: Context) -> None:
+        ctx.child("mail", mail.using(headers=ctx.headers).prepare())
+        seen.append(ctx.run_at)
+
+    app.schedule("daily", bill.using(headers={"customer": customer}).prepare(), Cron("0 13 * * *"))
+    with TestApp(app, engine=engine, now=START) as case:
+        case.advance(hours=2)
+        case.drain()
+        assert seen == [case.now, at("01 13:00")]
+        assert len(app.jobs.list(header=f"customer={customer}").items) == 2
+        assert not app.jobs.list(search="scheduled").items

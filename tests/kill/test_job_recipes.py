@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import threading
 from collections.abc import Iterator
@@ -52,9 +53,9 @@ def partner(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
         server.shutdown()
 
 
-def miss_runs(recipe: Recipe, downtime: timedelta) -> None:
+def miss_runs(recipe: Recipe, downtime: timedelta, job: str = "shop.nightly_invoices") -> None:
     """Let the schedules look as if no worker had run for this long."""
-    recipe.until(lambda: recipe.column("SELECT id FROM rowlock_schedule WHERE job = 'shop.nightly_invoices'"))
+    recipe.until(lambda: job in recipe.column("SELECT job FROM rowlock_schedule"))
     recipe.stop()
     since = datetime.now(UTC) - downtime
     with recipe.engine.begin() as connection:
@@ -462,3 +463,53 @@ def test_a_cancel_by_header_outlasts_a_kill_and_spares_other_customers(recipe: R
     for _ in range(2):
         recipe.script(recipe.block("customer=4"))
     assert recipe.finish() == {"cancelled": 3, "succeeded": 2}
+
+
+@slow
+@every_fault
+def test_the_tutorial_reports_once_after_three_days_without_a_worker(recipe: Recipe, fault: str) -> None:
+    recipe.load("tutorial_shop", "from shop import *")
+    miss_runs(recipe, timedelta(days=3), "shop.report")
+    recipe.plan(fault, "report(")
+    assert recipe.finish() == {"succeeded": 1}
+
+
+@slow
+@every_fault
+def test_the_clean_up_deletes_only_sessions_that_have_ended(recipe: Recipe, fault: str) -> None:
+    page, now = recipe.load("articles", "from articles import *"), datetime.now(UTC)
+    miss_runs(recipe, timedelta(hours=1), "articles.clean_up_sessions")
+    with Session(recipe.engine) as session, session.begin():
+        session.add(page.LoginSession(id=1, expires_at=now - timedelta(hours=2)))
+        session.add(page.LoginSession(id=2, expires_at=now + timedelta(hours=2)))
+    recipe.plan(fault, "clean_up_sessions(")
+    assert (set(recipe.finish()), recipe.column("SELECT id FROM login_session")) == ({"succeeded"}, [2])
+
+
+@slow
+@pytest.mark.databases("sqlite", "postgresql", "mariadb", "mysql", reason="the page has a trigger for each")
+@pytest.mark.parametrize("fault", FAULTS[:3])
+def test_a_trigger_requests_one_invoice(recipe: Recipe, dialect: str, fault: str) -> None:
+    recipe.load("from-sql.md", "from shop import *")
+    recipe.leased_table = "invoice_request"
+    guide = (ROOT / "docs/guides/other-systems/from-sql.md").read_text(encoding="utf-8")
+    [trigger] = re.findall(rf"(?is){dialect}[\w, ]*:\n\n```sql\n(.*?)```", guide)
+    for statement in ("CREATE TABLE purchase (id integer)", *trigger.split("\n\n"), "INSERT INTO purchase VALUES (7)"):
+        recipe.table.write(statement)
+    recipe.plan(fault, "forward(")
+    recipe.wait_for("invoice for order 7")
+    assert (recipe.finish(), recipe.column("SELECT id FROM invoice_request")) == ({"succeeded": 1}, [])
+
+
+@slow
+@pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
+@every_fault
+def test_a_tenant_is_billed_once_in_its_own_schema(recipe: Recipe, fault: str) -> None:
+    page = recipe.load("schemas.md")
+    page.app.migrate()
+    page.place_orders()
+    recipe.operate_on(recipe.database.sync_url.update_query_dict({"options": "-csearch_path=acme"}))
+    recipe.command += ["--schema=acme"]
+    recipe.plan(fault, "bill(7")
+    assert (recipe.finish(), recipe.effects("invoice")) == ({"succeeded": 2}, ["invoice 7 of acme"])
+    assert recipe.column("SELECT state FROM globex.rowlock_job") == ["pending"]

@@ -173,6 +173,12 @@ class Recipe:
 
     # --- the operator ----------------------------------------------------------------------------------------
 
+    def operate_on(self, url: sa.URL) -> None:
+        """Watch and repair the jobs at this URL from now on, such as a tenant's."""
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        self.table, self.app = Table(engine), App(engine)
+        self.ending.callback(self.app.close)
+
     def plan(self, fault: str, *points: str) -> None:
         """Cause this fault after the first effect that begins with each point."""
         self._points += points
