@@ -17,7 +17,7 @@ from rowlock import Access, App
 from rowlock.features.schedules import sql
 from rowlock.features.schedules.calls import encode_call
 from rowlock.store import schema
-from rowlock.worker.this_process import memory_mb
+from rowlock.worker.runtime.this_process import memory_mb
 
 
 def _app(url: str) -> App:

@@ -333,7 +333,7 @@ def recipe(database: Database, engine: sa.Engine, tmp_path: Path) -> Iterator[Re
 @pytest.fixture(autouse=True)
 def nothing_armed() -> Iterator[None]:
     """Disarm untriggered faults so that they can't fail another test."""
-    from rowlock.worker import fault_points
+    from rowlock.worker.runtime import fault_points
 
     yield
     fault_points.disarm()

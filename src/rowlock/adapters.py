@@ -28,9 +28,9 @@ from rowlock.store.admin.records import JobRecord, unfinished
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
 from rowlock.store.connections.targets import given_engines
 from rowlock.worker.attempts.handler import NotReceivedError
-from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.handler_processes.messages import Ended as PortableError
 from rowlock.worker.host import Host, HostedAttempt, cover_time_limit, lease_left_s, outlast_lease, since_outage_s
+from rowlock.worker.runtime.event_loop import new_event_loop
 
 __all__ = [
     "NOTES_QUEUE",

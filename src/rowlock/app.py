@@ -82,11 +82,11 @@ from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.attempts.stray_tasks import current_context, note_write, open_here
-from rowlock.worker.findings import Finding, not_configured
-from rowlock.worker.lifespan import opener
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Meter, Metric
+from rowlock.worker.setup.findings import Finding, not_configured
+from rowlock.worker.setup.lifespan import opener
 
 if TYPE_CHECKING:
     from rowlock.store.connections.handler_transaction import HandlerTransaction

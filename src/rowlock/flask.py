@@ -27,7 +27,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction, JoinedSession
 from rowlock.store.connections.registry import Databases, Target, configured
 from rowlock.worker.attempts.stray_tasks import current, open_here
-from rowlock.worker.lifespan import Opener
+from rowlock.worker.setup.lifespan import Opener
 
 if TYPE_CHECKING:
     from flask_sqlalchemy import SQLAlchemy

@@ -18,7 +18,7 @@ from rowlock.errors import HandlerKilled
 from rowlock.model.context import Context
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
 from rowlock.model.stop import StopReason
-from rowlock.worker import this_process
+from rowlock.worker.runtime import this_process
 
 if TYPE_CHECKING:
     from rowlock.app import App

@@ -34,9 +34,9 @@ from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.admin.records import Page
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.workers import WorkerInfo
-from rowlock.worker.findings import Finding
 from rowlock.worker.monitoring.health import HealthReport, LoopReport
 from rowlock.worker.monitoring.metrics import Bucket, Metric, Sample
+from rowlock.worker.setup.findings import Finding
 
 __all__ = [
     "Action",

@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 from sqlalchemy.pool import _ConnectionFairy
 
-from rowlock.worker import fault_points
+from rowlock.worker.runtime import fault_points
 
 COMMIT = "commit"
 """The fault point "settling" between the end of a transactional handler with a lease and its commit."""

@@ -13,7 +13,7 @@ from sqlalchemy import make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, JobGroup
-from rowlock.worker.event_loop import new_event_loop
+from rowlock.worker.runtime.event_loop import new_event_loop
 from support.databases import Database
 from support.proxy import Proxy
 from support.waiting import wait_until_async

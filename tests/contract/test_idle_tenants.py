@@ -15,8 +15,8 @@ from rowlock import App, BatchEnded, Context, Every, Signal
 from rowlock.store import schema
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.workers import write_alive
-from rowlock.worker import this_process
 from rowlock.worker.process.serve import workers
+from rowlock.worker.runtime import this_process
 from support.databases import Database
 from support.races import Blocker, wait_for_waiters
 from support.statements import all_statements
@@ -242,7 +242,7 @@ def test_a_dead_workers_job_in_an_idle_schema_does_not_wait_for_its_lease(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(this_process, "pid_namespace", lambda: "here")
-    monkeypatch.setattr("rowlock.worker.liveness.is_dead", lambda name: name == "killed")
+    monkeypatch.setattr("rowlock.worker.runtime.liveness.is_dead", lambda name: name == "killed")
     program = make(1)
     [name] = program.names
     program.app.databases["default"].run(write_alive, "killed", "1", {"default": 1}, "here")
@@ -290,8 +290,8 @@ def test_a_dropped_schema_is_reported_and_leaves_its_group(make: Make, engine: s
 @pytest.fixture
 def one_patient_permit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let one blocked query hold up all others of its kind, as hundreds of slow ones would."""
-    monkeypatch.setattr("rowlock.worker.query_limiter.MAX_QUERIES", 1)
-    monkeypatch.setattr("rowlock.worker.query_limiter.STALL_S", 600.0)
+    monkeypatch.setattr("rowlock.worker.runtime.query_limiter.MAX_QUERIES", 1)
+    monkeypatch.setattr("rowlock.worker.runtime.query_limiter.STALL_S", 600.0)
     monkeypatch.setattr("rowlock.worker.monitoring.outage.FIRST_TIMEOUT_S", 600.0)
 
 

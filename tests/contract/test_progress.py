@@ -61,7 +61,7 @@ async def test_progress_is_written_within_two_seconds_and_throttled(
 ) -> None:
     # contract: P2
     live, now, contexts, done = Live(app_factory, database), 1_000.0, list[Context](), asyncio.Event()
-    monkeypatch.setattr("rowlock.worker.job_hooks.monotonic", lambda: now)
+    monkeypatch.setattr("rowlock.worker.state.job_hooks.monotonic", lambda: now)
 
     @live.jobs.job(max_attempts=1, timeout=60)
     async def crawl(ctx: Context) -> None:

@@ -17,7 +17,7 @@ from rowlock import App
 from rowlock.model.stop import StopReason
 from rowlock.testing import fault
 from rowlock.worker.handler_processes.process import HandlerProcess
-from rowlock.worker.threads import on_a_thread
+from rowlock.worker.runtime.threads import on_a_thread
 from support.databases import Database
 from support.live import Live
 from support.waiting import BOUND, Signal, wait_until

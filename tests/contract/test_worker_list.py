@@ -13,7 +13,7 @@ from rowlock.store.jobs.rescue import free
 from rowlock.store.types import JobVersion
 from rowlock.store.workers import list_, write_alive
 from rowlock.types import Reason
-from rowlock.worker import this_process
+from rowlock.worker.runtime import this_process
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
 from support.live import Live

@@ -20,7 +20,7 @@ from kombu import Connection, Exchange, Queue
 
 from rowlock.celery.revocations import ANNOUNCE
 from rowlock.errors import DeclarationError
-from rowlock.worker import this_process
+from rowlock.worker.runtime import this_process
 from support.django_site import Site
 from support.kill import is_gone
 from support.proxy import Proxy

@@ -157,7 +157,7 @@ def test_a_repeatedly_crashing_loop_exits_with_code_1(kill_kit, engine: sa.Engin
     """Four ends are survived; what is in work at the fifth is finished, and nothing more is started."""
     kit = kill_kit(
         """
-    from rowlock.worker import fault_points as faults
+    from rowlock.worker.runtime import fault_points as faults
 
     @jobs.job(name="work", max_attempts=1, timeout=30)
     async def work(ctx: Context) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from rowlock import App
 from rowlock.store.workers import write_alive
-from rowlock.worker import liveness, this_process
+from rowlock.worker.runtime import liveness, this_process
 from support.databases import Database
 from support.kill import only_in_workers
 from support.live import Live
@@ -22,7 +22,7 @@ from support.waiting import wait_until_async
 
 HOLDER = """
 import os, sys
-from rowlock.worker import liveness, this_process
+from rowlock.worker.runtime import liveness, this_process
 liveness.hold()
 name = this_process.name()
 if os.fork() == 0:

@@ -54,7 +54,7 @@ from support.effects import ahold, hold, listen, note
 
 jobs = JobGroup()
 """
-ELSEWHERE = "from rowlock.worker import this_process\nthis_process.pid_namespace = lambda: ''\n"
+ELSEWHERE = "from rowlock.worker.runtime import this_process\nthis_process.pid_namespace = lambda: ''\n"
 """Workers wait for the leases of those that were killed, as on another machine."""
 FOOTER = """
 settings = {settings!r}

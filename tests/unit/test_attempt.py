@@ -16,9 +16,9 @@ from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.stop import StopReason
 from rowlock.store import lease_clock
-from rowlock.worker import fault_points
 from rowlock.worker.attempts import attempt, stray_tasks
 from rowlock.worker.background_service import NoProgress
+from rowlock.worker.runtime import fault_points
 from support.middleware import after, before
 from support.scripted import SlotsHarness
 from support.signatures import taking

@@ -117,7 +117,10 @@ def test_no_part_of_the_library_reads_the_environment_but_for_references_and_the
         for file in source.rglob("*.py")
         if re.search(r"os\.environ|getenv|environ\[", file.read_text()) and "demo" not in file.parts
     }
-    supervised = {"worker/this_process.py", "worker/process/supervision/child.py"}  # what a supervisor tells a process
+    supervised = {
+        "worker/runtime/this_process.py",
+        "worker/process/supervision/child.py",
+    }  # what a supervisor tells a process
     libpq = {"store/dialects/postgresql/connecting.py"}  # picks a driver that obeys PGSSLMODE and the like
     assert readers <= supervised | libpq | {
         "django/management/commands/rowlock.py",

@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import ClaimTicket, LeaseRef, Source, VersionSet
 from rowlock.worker.claim.doubts import ClaimsInDoubt
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime.timeouts import end_all
 from support.scripted import ScriptedDatabase
 from support.waiting import wait_until_async
 

@@ -11,10 +11,11 @@ import pytest
 from support.django_site import Site
 
 SHARED_WITH_WORKERS = """
-    application attempts attempts.handler attempts.middleware attempts.stray_tasks
-    connection_budget consumer feature findings lease_length lifespan
+    connection_budget consumer feature registry
+    attempts attempts.handler attempts.middleware attempts.stray_tasks
     monitoring monitoring.error_log monitoring.events monitoring.health monitoring.metrics monitoring.outage
-    this_process registry timeouts
+    runtime runtime.this_process runtime.timeouts
+    setup setup.application setup.findings setup.lease_length setup.lifespan
 """
 """The modules of `worker/` that declarations, hooks and `app.jobs` need. None of them claims or settles a job."""
 

@@ -16,9 +16,10 @@ from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import LeaseRef, Renewal
 from rowlock.types import Progress
-from rowlock.worker import fault_points, lease_renewer
-from rowlock.worker.job_hooks import AttachmentBuffer
+from rowlock.worker import lease_renewer
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.state.job_hooks import AttachmentBuffer
 from support.scripted import ScriptedDatabase, SlotsHarness
 from support.waiting import wait_until_async
 

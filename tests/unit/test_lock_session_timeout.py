@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from rowlock.features.queue_tables.lock_sessions import session
-from rowlock.worker.threads import Threads
+from rowlock.worker.runtime.threads import Threads
 from support.waiting import wait_until_async
 
 

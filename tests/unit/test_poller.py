@@ -14,7 +14,7 @@ from rowlock.worker.maintenance import poller
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import STUCK_S, Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime.timeouts import end_all
 from support.scripted import ScriptedDatabase
 from support.simulated_time import SimulatedTime
 from support.waiting import wait_until_async

@@ -17,7 +17,7 @@ from rowlock.worker.maintenance import poller
 from rowlock.worker.monitoring import health
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime.timeouts import end_all
 from support.scripted import ScriptedDatabase
 from support.simulated_time import SimulatedTime
 

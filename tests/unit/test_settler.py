@@ -19,11 +19,11 @@ from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import ClaimResult, SettleResult
-from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.background_service import supervised
 from rowlock.worker.claim.producer import JobClaimer
+from rowlock.worker.runtime import fault_points
 from rowlock.worker.settler import Settler
 from support.scripted import ScriptedDatabase, SlotsHarness, all_of
 from support.waiting import wait_until_async

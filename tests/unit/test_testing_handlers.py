@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from rowlock import App, Context, JobGroup, QueueTable, StopReason
 from rowlock.errors import ArgumentError
 from rowlock.testing import context, fault
-from rowlock.worker import fault_points
+from rowlock.worker.runtime import fault_points
 
 app = App()
 

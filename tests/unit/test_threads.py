@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from rowlock.worker.threads import ThreadCall, Threads
+from rowlock.worker.runtime.threads import ThreadCall, Threads
 
 
 @pytest.mark.parametrize("came", ["before the cancel", "after the cancel"])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from rowlock.worker import timeouts
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime import timeouts
+from rowlock.worker.runtime.timeouts import end_all
 
 
 # contract: M6

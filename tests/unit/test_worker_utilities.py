@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock import App, JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.testing import fault
-from rowlock.worker import fault_points, host
+from rowlock.worker import host
 from rowlock.worker.attempts import stray_tasks
 from rowlock.worker.background_service import supervised
 from rowlock.worker.maintenance.announcer import Announcer
@@ -26,7 +26,8 @@ from rowlock.worker.monitoring.events import Event, Events, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import LONGEST_PAUSE_S, Outage, Pauses, ServiceHealth
 from rowlock.worker.registry import JobRegistry
-from rowlock.worker.threads import Threads
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.runtime.threads import Threads
 from support.scripted import ScriptedDatabase
 from support.waiting import wait_until_async
 

@@ -8,7 +8,7 @@ from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
 from rowlock.store.connections.registry import pick
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 class Audit:

@@ -6,9 +6,9 @@ from rowlock.store import payload_schemas
 from rowlock.store.admin.runnable import own_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.registry import KnownVersions
+from rowlock.worker.setup.application import AppView
 
 
 def deployment_problems(app: AppView, db: Database) -> list[str]:

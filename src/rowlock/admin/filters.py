@@ -13,7 +13,7 @@ from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.validation import MAX_ID, QUEUE_BYTES, check_int, check_span, check_text, parsed_id, shown
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.text_search import TextSearch
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 LIMIT_MAX = 1_000
 BY_BYTES = 255

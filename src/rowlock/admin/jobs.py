@@ -48,8 +48,8 @@ from rowlock.store.connections.registry import pick
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.payload_schemas import with_schemas
 from rowlock.store.sql_context import in_snapshot
-from rowlock.worker.application import AppView
 from rowlock.worker.registry import KnownVersions
+from rowlock.worker.setup.application import AppView
 
 _CHANGES = {Action.PURGE: Purge, Action.RUN_NOW: RunNow}
 _REQUEUES = {Action.REPLAY: Replay, Action.RERUN: Rerun}

@@ -13,7 +13,7 @@ from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.registry import pick
 from rowlock.store.sql_context import in_snapshot
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 _DECLARED = {"set_concurrency": None, "set_rate": None}
 

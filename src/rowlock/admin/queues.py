@@ -18,9 +18,9 @@ from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation
 from rowlock.store.connections.registry import pick
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.registry import slots_of
+from rowlock.worker.setup.application import AppView
 
 
 @dataclass(frozen=True, slots=True)

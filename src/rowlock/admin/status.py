@@ -26,9 +26,9 @@ from rowlock.store.connections.registry import pick, pick_all
 from rowlock.store.migrations import verify_version
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.store.sql_context import with_lock_timeout
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.monitoring.error_log import describe_error
+from rowlock.worker.setup.application import AppView
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from rowlock.store import history, payload_schemas, workers
 from rowlock.store.admin import audit
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs import capacity, wait_lists
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
+from rowlock.worker.setup.application import AppView
 
 MAX_NAMED = 10
 _OF_ENGINE = (audit, capacity, history, payload_schemas, wait_lists, workers)

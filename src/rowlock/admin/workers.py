@@ -6,7 +6,7 @@ from rowlock.store import workers
 from rowlock.store.connections.registry import pick
 from rowlock.store.sql_context import in_snapshot
 from rowlock.store.workers import WorkerInfo
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 class Workers:

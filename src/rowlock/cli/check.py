@@ -15,7 +15,7 @@ from rowlock.model.validation import counted
 
 if TYPE_CHECKING:
     from rowlock.app import App
-    from rowlock.worker.findings import Finding
+    from rowlock.worker.setup.findings import Finding
 
 
 @exit_on_error
@@ -47,7 +47,7 @@ def check(
 
 def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> Iterator[Finding]:
     from rowlock.declare.strict import strict_findings
-    from rowlock.worker.findings import Finding
+    from rowlock.worker.setup.findings import Finding
 
     try:
         app = application(argument)
@@ -78,8 +78,8 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
 def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:
     """Run the startup checks that need no database. `found` has the problems found so far."""
     from rowlock.errors import SettingsError, StartRefused
-    from rowlock.worker.findings import Finding
     from rowlock.worker.process import startup
+    from rowlock.worker.setup.findings import Finding
 
     settings = app.settings
     try:

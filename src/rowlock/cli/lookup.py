@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from rowlock.cli.failing import CommandError
 from rowlock.errors import ArgumentError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
-from rowlock.worker.app_reference import AppReference
 from rowlock.worker.process.signals import SIGNALS
+from rowlock.worker.setup.app_reference import AppReference
 
 if TYPE_CHECKING:
     from rowlock.app import App

@@ -12,7 +12,7 @@ import typer
 from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
-from rowlock.worker.forks import has_fork
+from rowlock.worker.runtime.forks import has_fork
 
 Mode = Annotated[
     Literal["api", "worker", "all"] | None,
@@ -145,7 +145,7 @@ def run(
         raise typer.Exit(supervisor.run())
     from rowlock.cli.attempt_log import AttemptLog
     from rowlock.worker.process import serve
-    from rowlock.worker.this_process import flush_each_line
+    from rowlock.worker.runtime.this_process import flush_each_line
 
     flush_each_line()
     loaded_app = application(app)

@@ -13,11 +13,11 @@ from rowlock.model.job import Job
 from rowlock.model.source_location import Site
 from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
-from rowlock.worker.findings import Finding, handler_problems, not_configured
-from rowlock.worker.lease_length import given_lease, is_strict
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.findings import Finding, handler_problems, not_configured
+from rowlock.worker.setup.lease_length import given_lease, is_strict
 
 
 def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from rowlock.model.error_text import is_library
 from rowlock.model.job import Job
-from rowlock.worker.findings import Finding
+from rowlock.worker.setup.findings import Finding
 
 CALLS_LATER = frozenset(
     {

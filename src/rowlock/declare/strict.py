@@ -7,9 +7,9 @@ from typing import Any
 
 from rowlock.errors import DeclarationError
 from rowlock.model.job import Job
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
-from rowlock.worker.findings import Finding
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.findings import Finding
 
 _ADVICE = {
     "untyped": "has no type, or is Any, so it accepts any JSON value. Add a specific type.",

@@ -9,8 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from rowlock.worker.forks import has_fork
-from rowlock.worker.this_process import pid_of
+from rowlock.worker.runtime.forks import has_fork
+from rowlock.worker.runtime.this_process import pid_of
 
 APP = "rowlock.demo.newsroom:app"
 ENDING_S = 5.0

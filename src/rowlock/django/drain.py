@@ -21,7 +21,7 @@ from rowlock.model.job import Job
 from rowlock.testing.app_view import CaseAppView
 from rowlock.testing.case import MAX_LIMIT, TestApp
 from rowlock.testing.routing import OpenCase
-from rowlock.worker.threads import Threads, Work
+from rowlock.worker.runtime.threads import Threads, Work
 from rowlock.worker.worker import Worker
 
 

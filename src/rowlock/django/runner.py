@@ -19,10 +19,10 @@ from rowlock.django.middleware import transaction_guard
 from rowlock.django.task_job import CallInfo, TaskJob, django_time
 from rowlock.model.settings.settings import Settings
 from rowlock.model.settlement import State
-from rowlock.worker import this_process
 from rowlock.worker.attempts.stray_tasks import current_context
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.events import Event
+from rowlock.worker.runtime import this_process
 
 
 class RunnerApp(Protocol):

@@ -92,7 +92,7 @@ def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[T
 def load(named: str) -> App:
     """Return the application that `module:name` names. Raises `pytest.UsageError`."""
     from rowlock.app import App
-    from rowlock.worker.app_reference import AppReference
+    from rowlock.worker.setup.app_reference import AppReference
 
     reference = AppReference.parse(named) or AppReference(named)
     module = reference.module

@@ -11,7 +11,7 @@ from rowlock.errors import NotFinished
 from rowlock.features.results.operations import Results
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 class Drains(Protocol):

@@ -50,9 +50,9 @@ from rowlock.web.pages import (
     workflows,
 )
 from rowlock.web.static_files import static_file
-from rowlock.worker.application import AppView
 from rowlock.worker.process.endpoint import exposition
 from rowlock.worker.process.endpoint.backlog import Backlog
+from rowlock.worker.setup.application import AppView
 
 FORM_BYTES = 1_000_000  # enough for the ids of the largest preview
 LOGIN_FORM_BYTES = 16_384  # anybody can send these forms, and they are parsed on the event loop

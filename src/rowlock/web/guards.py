@@ -22,7 +22,7 @@ from rowlock.store.admin import logins
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
 from rowlock.web.throttle import PER_CLIENT, Throttle, address_limits, addresses
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 LOGIN, DEVICE, TOKEN = "rowlock_login", "rowlock_device", "rowlock_token"
 MAX_AGE_S = {LOGIN: 7 * 86_400, DEVICE: 365 * 86_400}

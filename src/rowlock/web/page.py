@@ -28,7 +28,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
 from rowlock.web.guards import TOKEN, cookie_of, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 NOTICE_COOKIE = "rowlock_notice"
 _COOKIE_BYTES = 4_096  # browsers keep no longer cookie, and unquoting a forged one would take time

@@ -9,8 +9,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from rowlock.errors import StartRefused
-from rowlock.worker.application import AppView
 from rowlock.worker.process.endpoint.server import listen
+from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature
+from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rowlock.worker.claim.transaction_slots import TransactionSlots
     from rowlock.worker.lease_renewer import RenewalService
     from rowlock.worker.monitoring.outage import ServiceHealth
-    from rowlock.worker.resources import WorkerResources
+    from rowlock.worker.state.resources import WorkerResources
 
 
 class ConsumerServices(NamedTuple):

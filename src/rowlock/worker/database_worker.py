@@ -11,7 +11,6 @@ from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.wait_lists import has_parked_jobs
 from rowlock.store.probes import seconds_until_work
-from rowlock.worker.application import AppView
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.claim.producer import JobClaimer, LeaseClaimer, Producer
@@ -19,7 +18,6 @@ from rowlock.worker.claim.slots import SettlementWriter, Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.consumer import Consumer
 from rowlock.worker.feature import ServiceContext, features_of
-from rowlock.worker.job_hooks import AttachmentBuffer, JobHooks
 from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
@@ -33,10 +31,12 @@ from rowlock.worker.maintenance.tenant_poller import GROUP_SIZE, GroupPoller, Te
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 from rowlock.worker.registry import JobRegistry
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime.timeouts import end_all
 from rowlock.worker.schema_group import SchemaGroup
 from rowlock.worker.settler import Settler
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.state.job_hooks import AttachmentBuffer, JobHooks
+from rowlock.worker.state.resources import WorkerResources
 
 
 class DatabaseWorker:

@@ -16,14 +16,14 @@ from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import StoreFeature
-from rowlock.worker.application import AppView
-from rowlock.worker.findings import Finding
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.findings import Finding
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
-    from rowlock.worker.job_hooks import JobHooks
     from rowlock.worker.monitoring.outage import Outage, ServiceHealth
-    from rowlock.worker.resources import WorkerResources
+    from rowlock.worker.state.job_hooks import JobHooks
+    from rowlock.worker.state.resources import WorkerResources
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,11 +33,11 @@ from rowlock.model.steps import AttemptSteps
 from rowlock.store.admin.runnable import Known
 from rowlock.store.connections.database import Database
 from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
-from rowlock.worker import this_process
-from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.feature import consumed_tables
-from rowlock.worker.lease_length import LEASE_MARGIN, given_lease, lease_of, must_cover_timeout
+from rowlock.worker.runtime import this_process
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.lease_length import LEASE_MARGIN, given_lease, lease_of, must_cover_timeout
 
 if TYPE_CHECKING:
     from rowlock.worker.attempts.running_job import RunningJob

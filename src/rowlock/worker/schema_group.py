@@ -8,14 +8,14 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.connections.lines import Line
 from rowlock.store.connections.tenant_database import TenantDatabase
-from rowlock.worker.application import AppView
 from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.maintenance.listener import Wake
 from rowlock.worker.maintenance.tenant_poller import TenantPoller
-from rowlock.worker.query_limiter import Preparation, QueryLimiter, QueryLimits
 from rowlock.worker.registry import JobRegistry
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime.query_limiter import Preparation, QueryLimiter, QueryLimits
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.state.resources import WorkerResources
 
 
 class SchemaGroup:

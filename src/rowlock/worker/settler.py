@@ -18,12 +18,12 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.protocols import PooledSource
 from rowlock.store.types import SettleResult
-from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 from rowlock.worker.monitoring.outage import Pauses, ServiceHealth
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.runtime.timeouts import end_all
 
 MAX_BATCH = 500
 MAX_BATCH_BYTES = 1024 * 1024

@@ -15,7 +15,6 @@ from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.connections.lines import Line, in_line
-from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.background_service import NoProgress, Service
 from rowlock.worker.claim.transaction_slots import WriterClaimer
@@ -25,16 +24,17 @@ from rowlock.worker.database_worker import DatabaseWorker
 from rowlock.worker.feature import features_of
 from rowlock.worker.host import Host
 from rowlock.worker.lease_renewer import LeaseRenewer
-from rowlock.worker.lifespan import Lifespan
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
-from rowlock.worker.query_limiter import Preparation
 from rowlock.worker.registry import JobRegistry, queues_of, served_databases, slots_of
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime.query_limiter import Preparation
+from rowlock.worker.runtime.threads import Threads
+from rowlock.worker.runtime.timeouts import end_all
 from rowlock.worker.schema_group import SchemaGroup
-from rowlock.worker.threads import Threads
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.lifespan import Lifespan
+from rowlock.worker.state.resources import WorkerResources
 
 # How long cancelled handlers may take to clean up, at the end of a shutdown.
 CUT_OFF_S = 1.0

@@ -11,7 +11,7 @@ from parity.program import app, celery
 from parity.scenarios import hangs
 from parity.scenarios.connections import store, write_lock
 from rowlock.errors import DatabaseBusy
-from rowlock.worker import this_process
+from rowlock.worker.runtime import this_process
 from support.kill import is_gone
 
 

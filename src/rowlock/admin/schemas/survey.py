@@ -16,7 +16,7 @@ from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey
 from rowlock.store.admin.records import listed
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import in_snapshot
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 class Sums(NamedTuple):

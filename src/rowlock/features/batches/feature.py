@@ -23,8 +23,8 @@ from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, NewJobs
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
+from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service

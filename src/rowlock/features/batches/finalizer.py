@@ -12,11 +12,11 @@ from rowlock.model.batched import batched
 from rowlock.model.log import log
 from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
-from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.metrics import Meter
 from rowlock.worker.monitoring.outage import ServiceHealth
+from rowlock.worker.runtime import fault_points
 
 LONGEST_PAUSE_S = 5.0
 """The interval between two pages of the scan. It covers cancelled jobs, and workers that died after a settlement."""

@@ -6,7 +6,7 @@ from rowlock.admin.filters import checked_id
 from rowlock.features.batches.sql import BatchStatus, get
 from rowlock.store.connections.registry import pick
 from rowlock.store.sql_context import in_snapshot
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 class Batches:

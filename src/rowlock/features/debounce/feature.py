@@ -19,8 +19,8 @@ from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, NewJobs
 from rowlock.store.sql_context import SqlContext
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
+from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service

@@ -11,11 +11,11 @@ from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import where
-from rowlock.worker.application import AppView
-from rowlock.worker.findings import handler_problems, not_configured
-from rowlock.worker.multi_primary import multi_primary_problem
-from rowlock.worker.threads import on_a_thread
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.runtime.threads import on_a_thread
+from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.findings import handler_problems, not_configured
+from rowlock.worker.setup.multi_primary import multi_primary_problem
 
 TRY_S = 30.0
 

@@ -19,13 +19,13 @@ from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.worker import SubscriptionWorker
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
 from rowlock.worker.claim.transaction_slots import TransactionSlots
 from rowlock.worker.consumer import Consumer, ConsumerServices
 from rowlock.worker.lease_renewer import RenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.resources import WorkerResources
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.state.resources import WorkerResources
 
 
 class TableConsumer(Consumer):

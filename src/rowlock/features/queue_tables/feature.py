@@ -13,10 +13,10 @@ from typing_extensions import override
 from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription
 from rowlock.model.problems import Problem
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
 from rowlock.worker.consumer import Consumer, ConsumerFeature
 from rowlock.worker.feature import ConsumedTable
-from rowlock.worker.findings import Finding
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.findings import Finding
 
 
 class QueueTablesFeature(ConsumerFeature):

@@ -20,7 +20,7 @@ from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement,
 from rowlock.store.connections.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec
-from rowlock.worker.lease_length import LEASE_MARGIN, covering
+from rowlock.worker.setup.lease_length import LEASE_MARGIN, covering
 
 
 class RowHandler(HandlerSpec):

@@ -12,8 +12,8 @@ from rowlock.errors import RowlockError
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.intact import intact
 from rowlock.store.connections import lost_writes
-from rowlock.worker.application import AppView
 from rowlock.worker.attempts.stray_tasks import note_write
+from rowlock.worker.setup.application import AppView
 
 
 @intact

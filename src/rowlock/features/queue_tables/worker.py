@@ -28,8 +28,8 @@ from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.lease_renewer import RenewedLeases
 from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.resources import WorkerResources
 from rowlock.worker.settler import Settler
+from rowlock.worker.state.resources import WorkerResources
 
 FailExhausted = Callable[[int], Awaitable["list[MovedJob]"]]
 """A function that dead-letters exhausted rows, up to a given limit, and returns the moved rows."""

@@ -16,7 +16,7 @@ from rowlock.store import schema
 from rowlock.store.feature import Attached, Expiry
 from rowlock.store.sql_context import SqlContext
 from rowlock.worker.feature import Feature, ServiceContext
-from rowlock.worker.findings import Finding
+from rowlock.worker.setup.findings import Finding
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service

@@ -9,14 +9,14 @@ from typing_extensions import override
 
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.store import schema
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, consumed_tables
-from rowlock.worker.findings import Finding
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.findings import Finding
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
     from rowlock.worker.monitoring.outage import Outage
-    from rowlock.worker.resources import WorkerResources
+    from rowlock.worker.state.resources import WorkerResources
 
 
 class RetentionFeature(Feature):

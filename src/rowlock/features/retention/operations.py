@@ -9,8 +9,8 @@ from rowlock.features.retention.sweep_lease import EVERY
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick_all
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
+from rowlock.worker.setup.application import AppView
 
 
 class RetentionView:

@@ -26,8 +26,8 @@ from rowlock.model.validation import check_text, shown
 from rowlock.store import schema
 from rowlock.store.feature import StoreFeature
 from rowlock.store.sql_context import SqlContext
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import ConsumedTable
+from rowlock.worker.setup.application import AppView
 
 TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})
 

@@ -23,8 +23,8 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.lines import Line
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.driver_errors import is_outage
-from rowlock.worker import fault_points
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.runtime.timeouts import bounded
 
 Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""

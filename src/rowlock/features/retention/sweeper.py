@@ -20,15 +20,15 @@ from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.migrations import verify_version
-from rowlock.worker import fault_points
-from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.registry import served_databases
-from rowlock.worker.resources import WorkerResources
-from rowlock.worker.threads import on_a_thread
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.runtime.threads import on_a_thread
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.state.resources import WorkerResources
 
 FIRST_S = 60.0
 """The seconds between the worker's start and its first sweep."""

@@ -12,7 +12,7 @@ from rowlock.features.schedules.schedule import Schedule, schedule_of
 from rowlock.model.job import Call, Job
 from rowlock.model.source_location import Site
 from rowlock.model.validation import KEY_BYTES, check_text, shown
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -31,7 +31,7 @@ from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.sql_context import database_now
-from rowlock.worker import fault_points
+from rowlock.worker.runtime import fault_points
 
 LARGE_CATCH_UP = 10
 """The number of missed runs of one schedule from which a warning is logged."""

@@ -17,8 +17,8 @@ from rowlock.features.schedules.sql import ROW_FORMAT, ScheduleRow
 from rowlock.model.problems import Problem
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
+from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service

@@ -36,7 +36,7 @@ from rowlock.store import payload_schemas
 from rowlock.store.admin.records import listed, phase_of
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import database_now
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 LATE = timedelta(minutes=1)
 OVERDUE = timedelta(seconds=5)

@@ -28,8 +28,8 @@ from rowlock.store.connections.registry import in_current_schema, of_call, pick,
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.payload_schemas import save_for_enqueue, with_schemas
 from rowlock.store.sql_context import database_now
-from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.events import Events
+from rowlock.worker.setup.application import AppView
 
 PUT = "schedules.put"
 

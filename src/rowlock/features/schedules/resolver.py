@@ -10,7 +10,7 @@ from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.job import Call
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 ADVICE = (
     "restore the job (with aliases= for an old name, or accepts= for an old signature), save the schedule again, or "

@@ -23,10 +23,10 @@ from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
 from rowlock.store.types import JobVersion
-from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 from rowlock.worker.monitoring.error_log import describe_error
+from rowlock.worker.runtime import fault_points
 
 POLL_S = 1.0
 """The poll interval, for schedules that other processes create. A longer `job.poll_ms` lengthens it."""

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.store.connections.database import Database
-from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.events import Events
+from rowlock.worker.setup.application import AppView
 
 
 class StepsApp(AppView, Protocol):

@@ -18,9 +18,9 @@ from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import Attached
 from rowlock.store.sql_context import SqlContext
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.registry import KnownVersions
+from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service

@@ -16,7 +16,7 @@ from rowlock.store.connections.operation import Operation
 from rowlock.store.driver import sockets
 from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.monitoring.outage import query_timeouts
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.runtime.timeouts import bounded
 
 T = TypeVar("T")
 RETRY_S = 0.25

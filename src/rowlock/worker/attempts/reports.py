@@ -16,7 +16,7 @@ from rowlock.store.driver_errors import unavailable
 from rowlock.store.protocols import NO_CAP
 from rowlock.store.types import Claimed
 from rowlock.worker.monitoring.error_log import log_failure
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.state.resources import WorkerResources
 
 
 def timeout_error(record: Claimed, stopped: BaseException | None, *, killed: bool) -> TimeoutError:

@@ -23,13 +23,13 @@ from rowlock.store.driver import sockets
 from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
-from rowlock.worker import fault_points
 from rowlock.worker.attempts.aborts import Abort, cause_of_abort
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.side_writes import Watch, watching
 from rowlock.worker.attempts.states import AttemptState, Trigger
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
+from rowlock.worker.runtime import fault_points
 
 FINISHING = frozenset({"succeeded", "drop", "dead"})
 """The outcomes that commit the handler's work. All others roll it back, because the job may run again."""

@@ -17,7 +17,7 @@ from rowlock.store.protocols import LeaseSource
 from rowlock.store.types import Claimed, ClaimTicket, LeaseRef
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.runtime.timeouts import bounded
 
 PAUSE_FACTOR = 10
 """A search is followed by a pause that is this many times as long, to spare a slow server."""

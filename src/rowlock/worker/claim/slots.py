@@ -26,7 +26,6 @@ from rowlock.model.stop import StopReason
 from rowlock.model.validation import counted
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, SettleResult
-from rowlock.worker import fault_points
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.attempt import NO_CAUSE, Attempt
 from rowlock.worker.attempts.handler import HandlerRegistry, Refused
@@ -37,10 +36,11 @@ from rowlock.worker.background_service import NoProgress
 from rowlock.worker.claim.deadline_timer import DeadlineTimer
 from rowlock.worker.claim.slot_pool import PooledShare, SlotPool, SlotShare
 from rowlock.worker.handler_processes.pool import ProcessPool
-from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.events import Event
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.state.job_hooks import JobHooks
+from rowlock.worker.state.resources import WorkerResources
 
 STILL_RUNNING_DELAY_MS = 1_000
 """The requeue delay for a record whose previous attempt is still running in this process."""

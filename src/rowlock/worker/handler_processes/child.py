@@ -35,16 +35,16 @@ from rowlock.store.connections import handler_pool
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.patience import calling_attempt
-from rowlock.worker import this_process
-from rowlock.worker.app_reference import AppReference
-from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.attempts.stray_tasks import current
-from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
 from rowlock.worker.handler_processes.interrupt import soft_timeout
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
-from rowlock.worker.this_process import memory_mb
+from rowlock.worker.runtime import this_process
+from rowlock.worker.runtime.forks import exit_if_forked, forbid, ignore_signal
+from rowlock.worker.runtime.this_process import memory_mb
+from rowlock.worker.setup.app_reference import AppReference
+from rowlock.worker.setup.application import AppView
 
 GUARD_S = 2.0
 """How long to wait for the guard process after the worker exits, before killing this process group."""

@@ -10,11 +10,11 @@ from time import monotonic
 
 from rowlock.model.log import log
 from rowlock.worker.attempts.attempt import Attempt
-from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess
 from rowlock.worker.monitoring.shortage import shortage_of
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime.forks import allow, forbid
+from rowlock.worker.state.resources import WorkerResources
 
 IDLE_S = 300.0
 """The idle timeout of a handler process."""

@@ -21,8 +21,6 @@ from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.attempts.running_job import Fact
-from rowlock.worker.exit_codes import describe_exit
-from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_tree
 from rowlock.worker.handler_processes.messages import (
     Call,
@@ -34,7 +32,9 @@ from rowlock.worker.handler_processes.messages import (
     Stop,
     fields_of,
 )
-from rowlock.worker.threads import ThreadCall, Threads
+from rowlock.worker.runtime.exit_codes import describe_exit
+from rowlock.worker.runtime.forks import allow, forbid
+from rowlock.worker.runtime.threads import ThreadCall, Threads
 
 START_S = 60.0
 """How long a process may take to import the application."""

@@ -25,11 +25,11 @@ from rowlock.store.jobs.known_jobs import (
 from rowlock.store.jobs.wait_lists import delete_abandoned
 from rowlock.store.probes import Probe
 from rowlock.store.types import JobVersion
-from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.registry import JobRegistry
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.state.resources import WorkerResources
 
 ANNOUNCE_S = 60.0
 POLL_S = 5.0

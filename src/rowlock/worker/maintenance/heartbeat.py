@@ -12,10 +12,10 @@ from rowlock.store.connections.database import Database
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import verify_version
 from rowlock.store.workers import in_namespace, write_alive, write_end
-from rowlock.worker import liveness, this_process
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime import liveness, this_process
+from rowlock.worker.state.resources import WorkerResources
 
 PAUSE_S, RETRY_S = 60.0, 15.0
 

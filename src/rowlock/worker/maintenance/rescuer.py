@@ -12,10 +12,10 @@ from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue
 from rowlock.store.probes import Probe
 from rowlock.store.types import MovedJob
-from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.resources import WorkerResources
+from rowlock.worker.runtime import fault_points
+from rowlock.worker.state.resources import WorkerResources
 
 MAX_BATCH = 200
 """Max jobs per step."""

@@ -18,7 +18,7 @@ from rowlock.model.log import log
 from rowlock.model.settings.settings import HttpSettings
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.process.endpoint.server import address_of, listen
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime.timeouts import end_all
 
 LIFESPAN_S = 5.0
 """The timeout for the ASGI lifespan shutdown, which follows the last request and attempt."""

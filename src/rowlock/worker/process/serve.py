@@ -14,9 +14,6 @@ from typing import TypeVar
 from rowlock.errors import StartRefused
 from rowlock.model.log import log
 from rowlock.model.validation import counted
-from rowlock.worker import this_process
-from rowlock.worker.application import AppView
-from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.host import Host
 from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric
@@ -27,8 +24,11 @@ from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.gauges import gauges
 from rowlock.worker.process.signals import SIGNALS, announce_stop, exit_now, limit_exit
 from rowlock.worker.process.supervision.child import Supervised, supervised
-from rowlock.worker.threads import on_a_thread
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime import this_process
+from rowlock.worker.runtime.event_loop import new_event_loop
+from rowlock.worker.runtime.threads import on_a_thread
+from rowlock.worker.runtime.timeouts import end_all
+from rowlock.worker.setup.application import AppView
 from rowlock.worker.worker import CUT_OFF_S, FLUSH_S, Worker
 
 T = TypeVar("T")

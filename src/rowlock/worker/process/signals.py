@@ -14,7 +14,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
-from rowlock.worker.forks import handle_signal
+from rowlock.worker.runtime.forks import handle_signal
 
 if TYPE_CHECKING:
     import asyncio  # asyncio is slow to import, and the signal handlers must be installed first

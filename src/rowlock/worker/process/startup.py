@@ -22,18 +22,18 @@ from rowlock.store.connections.targets import given_engines
 from rowlock.store.driver_errors import where
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify, verify_for_worker
-from rowlock.worker import this_process
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
-from rowlock.worker.forks import has_fork
-from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import Pauses
-from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.process.http import application
 from rowlock.worker.registry import commands_of, served_databases
-from rowlock.worker.threads import on_a_thread
-from rowlock.worker.timeouts import bounded, end_all, no_answer
+from rowlock.worker.runtime import this_process
+from rowlock.worker.runtime.forks import has_fork
+from rowlock.worker.runtime.threads import on_a_thread
+from rowlock.worker.runtime.timeouts import bounded, end_all, no_answer
+from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.lease_length import outlives_lease
+from rowlock.worker.setup.multi_primary import multi_primary_problem
 from rowlock.worker.worker import Worker
 
 FAIL_FAST_S = 4.0  # without `wait`, startup must fail within 5 s

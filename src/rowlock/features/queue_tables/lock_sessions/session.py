@@ -22,7 +22,7 @@ from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.driver.interrupts import cancellable, close_briefly
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.attempt import Attempt
-from rowlock.worker.threads import ThreadCall, Threads
+from rowlock.worker.runtime.threads import ThreadCall, Threads
 
 T = TypeVar("T")
 

@@ -21,12 +21,12 @@ from rowlock.store.admin.counts import Count, counts
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs import sagas
 from rowlock.store.sql_context import with_lock_timeout
-from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import describe_error, log_failure
 from rowlock.worker.monitoring.metrics import Metric, Sample, gauge
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.registry import queues_of
+from rowlock.worker.setup.application import AppView
 
 FRESH_S = 15.0
 """How long the counts are cached."""

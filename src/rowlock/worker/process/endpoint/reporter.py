@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 
-from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process.endpoint.backlog import Backlog
 from rowlock.worker.process.endpoint.exposition import families
 from rowlock.worker.process.endpoint.report import Report
+from rowlock.worker.setup.application import AppView
 
 _FOLDERS = re.compile(r"(?<= at )(?:[A-Za-z]:)?[/\\][^:]*[/\\](?=[^/\\]+:\d+:)")
 """Matches the directories in "at /srv/shop/jobs.py:7:pay". Reports omit them, because the endpoint has no password."""

@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 
 from rowlock.errors import StartRefused
 from rowlock.worker.monitoring.error_log import log_failure
-from rowlock.worker.threads import RETRY_S, ThreadCall, Threads
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime.threads import RETRY_S, ThreadCall, Threads
+from rowlock.worker.runtime.timeouts import end_all
 
 LIVE, READY, METRICS = "/healthz/live", "/healthz/ready", "/metrics"
 SLOW_S = 10.0

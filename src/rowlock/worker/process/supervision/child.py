@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rowlock.model.log import log
 from rowlock.model.validation import counted
-from rowlock.worker.forks import forbid
 from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, exit_now
-from rowlock.worker.this_process import memory_mb
+from rowlock.worker.runtime.forks import forbid
+from rowlock.worker.runtime.this_process import memory_mb
 
 if TYPE_CHECKING:
     from rowlock.worker.process.endpoint.reporter import Reporter

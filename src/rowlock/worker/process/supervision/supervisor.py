@@ -22,8 +22,6 @@ from time import monotonic
 
 from rowlock.errors import StartRefused
 from rowlock.model.log import log
-from rowlock.worker import this_process
-from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
 from rowlock.worker.process.endpoint.server import Endpoint
@@ -42,6 +40,8 @@ from rowlock.worker.process.supervision.child import (
     ChildConfig,
 )
 from rowlock.worker.process.supervision.source_changes import SourceChanges
+from rowlock.worker.runtime import this_process
+from rowlock.worker.runtime.exit_codes import describe_exit
 
 TICK_S = 0.1
 HEALTHY_S = 10.0

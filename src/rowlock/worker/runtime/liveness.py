@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from rowlock.store.file_lock import try_lock
-from rowlock.worker import forks, this_process
+from rowlock.worker.runtime import forks, this_process
 
 STALE_S = 86_400
 """How long a dead process's lock file is kept, so that the workers of all its databases can see the file."""

@@ -9,12 +9,12 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from rowlock.worker.crash_isolation import CrashIsolation
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.metrics import Tally
 from rowlock.worker.monitoring.shortage import Shortage
-from rowlock.worker.threads import Threads
+from rowlock.worker.runtime.threads import Threads
+from rowlock.worker.state.crash_isolation import CrashIsolation
 
 
 class WorkerResources:

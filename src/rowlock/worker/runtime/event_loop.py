@@ -7,7 +7,7 @@ import socket
 from functools import partial
 from typing import Any
 
-from rowlock.worker.threads import on_a_thread
+from rowlock.worker.runtime.threads import on_a_thread
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

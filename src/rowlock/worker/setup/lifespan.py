@@ -13,7 +13,7 @@ from rowlock.model.introspection import inspect_signature
 from rowlock.model.log import log
 from rowlock.model.validation import shown
 from rowlock.worker.monitoring.error_log import log_failure
-from rowlock.worker.timeouts import end_all
+from rowlock.worker.runtime.timeouts import end_all
 
 CLOSE_S = 5.0
 Opener: TypeAlias = Callable[[], AbstractAsyncContextManager[Any]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import where
-from rowlock.worker.application import AppView
+from rowlock.worker.setup.application import AppView
 
 
 async def multi_primary_problem(app: AppView, db: Database) -> str | None:

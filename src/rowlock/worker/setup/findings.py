@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from rowlock.store.connections.database import Database
-from rowlock.worker.lease_length import DeclaredHandler, lease_problem
+from rowlock.worker.setup.lease_length import DeclaredHandler, lease_problem
 
 
 class Finding(NamedTuple):

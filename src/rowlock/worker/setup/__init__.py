@@ -1,0 +1,1 @@
+"""How a worker finds, reads and checks its application before it starts."""

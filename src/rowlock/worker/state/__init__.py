@@ -1,0 +1,1 @@
+"""The state that the parts of a running worker share."""
