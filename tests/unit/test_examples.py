@@ -66,7 +66,7 @@ def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> N
         for words in SAYS[name]:  # two threads may print into one line
             assert words in output, output + errors
     assert re.search(r"The first request is job (\d+), and the second is job \1\.", ended["digests"][0])
-    assert len(re.findall(r"delivery of job (\d+): receipt for shop-\1", ended["outbox"][0])) == 2
+    assert len(re.findall(r"receipt for order:(\d+):paid", ended["outbox"][0])) == 2
     for account in (1, 2):  # one at a time: each is done before the next one begins
         steps = re.findall(rf"account-{account}: .+? (begins|is done)", ended["transcoding"][0])
         assert steps == ["begins", "is done"] * 3
