@@ -18,7 +18,7 @@ HEADER = "rowlock-scheduled-at"
 
 def with_scheduled_time(request: EnqueueRequest, at: datetime) -> EnqueueRequest:
     """Return a copy of the request for the run at this time. The header doesn't count towards the user's limits."""
-    headers = {**headers_of(request.headers), HEADER: at}
+    headers = {**headers_of(request.headers), HEADER: at.isoformat()}  # msgspec refuses freezegun's `datetime`
     return msgspec.structs.replace(request, run_at=at, headers=msgspec.json.encode(headers).decode())
 
 
