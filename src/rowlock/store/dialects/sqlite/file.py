@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import stat
 from contextlib import closing
 from pathlib import Path
 from time import monotonic, sleep
@@ -34,10 +35,13 @@ def unusable(url: URL, error: str) -> str | None:
     if any(url.query.get(name) == value for name, value in READ_ONLY) and file.exists():
         return f"its URL, which opens {file} read-only"
     try:
-        if not folder.is_dir():
-            return None  # may be temporary, such as a volume that isn't mounted yet
+        is_folder = stat.S_ISDIR(folder.stat().st_mode)  # from Python 3.14 on, `is_dir` hides a PermissionError
     except PermissionError:
         return f"the permissions of the directories above {folder}, which this user can't enter"
+    except OSError:
+        is_folder = False
+    if not is_folder:
+        return None  # may be temporary, such as a volume that isn't mounted yet
     if not os.access(folder, os.W_OK | os.X_OK):
         return f"the permissions of the directory {folder}, which this user can't write to"
     if file.exists() and not os.access(file, os.R_OK | os.W_OK):
