@@ -491,7 +491,7 @@ def test_tenants_dont_each_wait_for_an_unreachable_server(
 def test_a_missing_and_a_locked_schema_hide_no_other(
     app_factory: Callable[..., App], database: Database, engine: sa.Engine, cli_of: Callable[[App], Cli]
 ) -> None:  # contract: V6
-    missing, locked, good = names = [f"{database.parsed.database}{each}" for each in "abc"]
+    missing, locked, good, lost = names = [f"{database.parsed.database}{each}" for each in "abcd"]
     settings = {"database": {"default": {"url": database.url, "schemas": names}}, "job": {"lock_wait_ms": 100}}
     app, is_postgresql = app_factory(settings=settings, max_attempts=1, timeout=30), engine.name == "postgresql"
 
@@ -502,16 +502,18 @@ def test_a_missing_and_a_locked_schema_hide_no_other(
     with engine.connect() as conn:
         try:
             first, _ = (charge.using(schema=good).enqueue().id for _ in range(2))
-            conn.exec_driver_sql(f"DROP TABLE {missing}.rowlock_job")
+            conn.exec_driver_sql(f"DROP TABLE {missing}.rowlock_job, {lost}.rowlock_job")
             conn.commit()
             conn.exec_driver_sql(f"LOCK TABLE {locked}.rowlock_job" + ("" if is_postgresql else " WRITE"))
-            assert "can't be read, and likewise in 1 other schema" in ada.text("/")
+            overview = ada.text("/")
+            assert f"'default.{missing}' needs a migration, and likewise in 1 other schema" in overview
+            assert f"'default.{locked}' can't be read Another session has locked" in overview
             page = ada.text("/jobs?search=charge")
-            assert f"leaves out what can't be read: default.{missing}, default.{locked}" in page
+            assert f"leaves out what can't be read: default.{missing}, default.{locked}, default.{lost}" in page
             assert f"shop.charge {first} default.{good}" in page
             done = cli("jobs", "cancel", "--job", "shop.charge", "--all-schemas", "--yes", "--json")
             assert (done.code, done.json["schemas"]) == (1, {f"default.{good}": 2})
-            assert re.findall(r"default\.(\w+) has failed", done.err) == [missing, locked]
+            assert re.findall(r"default\.(\w+) has failed", done.err) == [missing, locked, lost]
             hint = app.jobs.explain(charge.enqueue().id if app.queues.pause("default") else 0).sentence
             assert "queues resume default --database default`" in hint  # the command needs its schema
         finally:

@@ -43,6 +43,8 @@ def _is_of_failures(problem: Problem) -> bool:
 def _cause(problem: Problem) -> object:
     if problem.kind is ProblemKind.FULL_LIMIT:  # the advice tells a full limit from one that is 0 or undeclared
         return problem.kind, problem.limit, problem.advice
+    if problem.kind is ProblemKind.UNREADABLE:  # the summary tells a schema that needs a migration from a locked one
+        return problem.kind, problem.table, problem.summary.replace(repr(problem.database), "")
     return problem.kind, problem.queue, problem.table, problem.limit, None if _is_of_failures(problem) else problem.job
 
 
