@@ -233,6 +233,9 @@ class Proxy:
         started.set()
         await self._end.wait()
         self._mode = "reset"
+        # A client that has just connected needs a few turns of the loop to reach `_serve`, which closes its socket.
+        for _ in range(5):
+            await asyncio.sleep(0)
         for link in list(self._links):
             link.reset()
         if self._server:
@@ -265,7 +268,7 @@ class Proxy:
             return await self._refuse_login(reader, writer)
         try:
             from_server, to_server = await self._connect()
-        except OSError:
+        except (OSError, asyncio.CancelledError):  # the server is down, or the proxy ends
             return _reset(writer)
         link = _Link(writer, to_server)
         if len(self._links) >= self.max_connections:
