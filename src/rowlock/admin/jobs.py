@@ -521,7 +521,11 @@ class StoredJobs:
             )
 
         def has_changed(result: object) -> bool:
-            return not dry_run and (not isinstance(result, BulkResult) or result.count > 0)
+            if dry_run:
+                return False
+            if isinstance(result, BulkResult):
+                return result.count > 0
+            return True  # a cancel by id returns the job's state
 
         write = partial(Write[Any], self._app._binding, db, detached=detached, has_changed=has_changed)
         if action is Action.CANCEL:

@@ -76,8 +76,8 @@ def cancel_one(
     if (row := result.seen.get(id)) is None:
         yield from hidden_jobs(db, partial(existing, db, [id]))
         raise no_record(db, id)
-    has_given_up = row.compensation in transitions.GIVEN_UP
-    if row.state == State.CANCELLED or (has_given_up and row.state != State.RUNNING and not force):
+    has_given_up = row.compensation in transitions.GIVEN_UP and row.state != State.RUNNING
+    if row.state == State.CANCELLED or (has_given_up and not force):  # a repeated cancel is no error
         return State(row.state)
     if id in result.refused:
         why = result.refused[id]
@@ -128,10 +128,18 @@ def _transition(row: Any, *, force: bool) -> Transition | None:
     return transitions.choose(row, *(_FORCED if force else CANCELS))
 
 
+def _state_after(transition: Transition) -> State:
+    """Return a job's state after a cancel. A request has no target, because the job runs until its worker stops it."""
+    return transition.target or State.RUNNING
+
+
 def _refusals(conn: Connection, db: Database, rows: Rows) -> dict[int, str]:
     """Return why some of these jobs can't compensate, although they are sagas that haven't begun to."""
-    past = [row for row in rows.values() if row.compensation == Compensation.PAST_POINT]
-    return still_running(conn, db, rows.values()) | {row.id: str(transitions.CANCEL_SAGA.why_not(row)) for row in past}
+    refused = still_running(conn, db, rows.values())
+    for row in rows.values():
+        if row.compensation == Compensation.PAST_POINT:
+            refused[row.id] = str(transitions.CANCEL_SAGA.why_not(row))
+    return refused
 
 
 def still_running(conn: Connection, db: Database, rows: Collection[Any]) -> dict[int, str]:
@@ -147,14 +155,22 @@ def still_running(conn: Connection, db: Database, rows: Collection[Any]) -> dict
 def _batch(
     db: Database, filter: Filter, ids: list[int], audit: AuditContext, entry: int | None, *, dry_run: bool, force: bool
 ) -> Operation[CancelResult]:
+    """Plan the cancel of these jobs without a lock. Then carry it out, unless this is a dry run."""
     rows = yield from _current(db, ids)
-    refused: dict[int, str] = {} if force else (yield Step(lambda conn: _refusals(conn, db, rows)))
-    planned = {id: each.target or State.RUNNING for id, row in rows.items() if (each := _transition(row, force=force))}
+    refused: dict[int, str] = {}
+    if not force:
+        refused = yield Step(lambda conn: _refusals(conn, db, rows))
+
+    planned: dict[int, State] = {}
+    for id, row in rows.items():
+        if transition := _transition(row, force=force):
+            planned[id] = _state_after(transition)
     if planned and not force:
-        skipped = refused | (yield from _needed(db, sorted(planned)))
-        planned = {id: state for id, state in planned.items() if id not in skipped}
+        needed_by_sagas = yield from _needed(db, sorted(planned))
+        planned = {id: state for id, state in planned.items() if id not in refused and id not in needed_by_sagas}
     if dry_run or not planned:
         return CancelResult(planned, entry, rows, refused)
+
     states = {id: rows[id].state for id in planned}
     result = yield from atomically(
         db, lambda conn: cancel_or_request(conn, db, states, audit, entry, filter, force=force)
@@ -201,33 +217,72 @@ def cancel_or_request(
     force: bool = False,
 ) -> CancelResult:
     """Cancel jobs that were seen in these states, or write cancel requests. `entry` is the audit row's id."""
-    locked = _rows(conn, db, [id for id, state in states.items() if force or state != State.RUNNING], lock=True)
-    matches = still_matching(conn, db, filter, sorted(states))
-    if names_jobs(filter) and (others := states.keys() - matches):
-        matches |= others - _rows(conn, db, others).keys()  # they have matched outside of the caller's snapshot
-    # That snapshot may also have an old state.
-    matches = {id for id in matches if filter.state in {None, locked[id].state if id in locked else states[id]}}
+    # A running job only gets a request, so its row needs no lock. But `force` changes that row, to drop compensations.
+    to_lock = [id for id, state in states.items() if force or state != State.RUNNING]
+    locked = _rows(conn, db, to_lock, lock=True)
+    matches = _matches_now(conn, db, filter, states, locked)
     # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
     busy = [id for id in matches - locked.keys() if states[id] in ACTIVE]
-    # Without the lock, `force` can't take back a point of no return, so its request would be discarded.
-    refused = _refusals(conn, db, _rows(conn, db, busy) if force else locked)
-    changed = {id: State.RUNNING for id in busy if id not in refused}
-    chosen = {id: _transition(row, force=force) for id, row in locked.items() if id in matches and id not in refused}
-    for transition in _FORCED:
-        ids = [id for id, each in chosen.items() if each is transition]
-        changed |= dict.fromkeys(ids, transition.target or State.RUNNING)
-        if transition is not transitions.REQUEST_CANCEL:
-            transition.apply(conn, db, ids)
-    if force and (forced := sorted(changed.keys() & locked.keys())):
-        for feature in db.features:
-            feature.after_force(conn, db, forced)
-    remember(conn, db, {id: locked[id].key for id, state in changed.items() if state is State.CANCELLED})
-    if to_request := sorted(id for id, state in changed.items() if state is State.RUNNING):
-        db.dialect.note_cancels(conn, db, to_request, audit.by)
-        if force:
-            conn.execute(uncached(f"UPDATE rowlock_cancel SET forced = 1 WHERE job_id {db.dialect.in_ids(to_request)}"))
-        if not db.in_transaction(conn):
-            db.has_requested_cancels = True
+    if force:
+        # Without the lock, `force` can't take back a point of no return, so its request would be discarded.
+        refused = dict.fromkeys(_refusals(conn, db, _rows(conn, db, busy)), _BUSY)
+    else:
+        refused = _refusals(conn, db, locked)
+    allowed = matches - refused.keys()
+
+    changed = {id: State.RUNNING for id in busy if id in allowed}
+    changed |= _change_locked(conn, db, [row for row in locked.values() if row.id in allowed], force=force)
+    freed_keys = {id: locked[id].key for id, state in changed.items() if state is State.CANCELLED}
+    remember(conn, db, freed_keys)
+    _request_cancels(conn, db, changed, audit, force=force)
     if changed:
         entry = note_more(conn, db, Action.CANCEL, audit.forced(force), entry, len(changed))
-    return CancelResult(changed, entry, locked, dict.fromkeys(refused, _BUSY) if force else refused)
+    return CancelResult(changed, entry, locked, refused)
+
+
+def _matches_now(conn: Connection, db: Database, filter: Filter, states: Mapping[int, str], locked: Rows) -> set[int]:
+    """Return those of the jobs in `states` that still match the filter.
+
+    The caller's snapshot may lack newer jobs, and show old states. Only the rows in `locked` are surely current.
+    """
+    matches = still_matching(conn, db, filter, sorted(states))
+    others = states.keys() - matches
+    if others and names_jobs(filter):
+        # A job that the snapshot doesn't have at all was found on Rowlock's own connection, and has matched there.
+        hidden = others - _rows(conn, db, others).keys()
+        matches |= hidden
+    if filter.state is None:
+        return matches
+    newest_states = dict(states) | {id: row.state for id, row in locked.items()}
+    return {id for id in matches if newest_states[id] == filter.state}
+
+
+def _change_locked(conn: Connection, db: Database, rows: list[Any], *, force: bool) -> dict[int, State]:
+    """Change these locked jobs, with one statement for each transition. Return their new states."""
+    chosen = {row.id: _transition(row, force=force) for row in rows}
+    changed: dict[int, State] = {}
+    for transition in _FORCED:  # this includes the transitions of a plain cancel
+        ids = [id for id, each in chosen.items() if each is transition]
+        changed |= dict.fromkeys(ids, _state_after(transition))
+        if transition is not transitions.REQUEST_CANCEL:  # that one leaves the job's row alone
+            transition.apply(conn, db, ids)
+    if force and changed:
+        for feature in db.features:
+            feature.after_force(conn, db, sorted(changed))
+    return changed
+
+
+def _request_cancels(
+    conn: Connection, db: Database, new_states: Mapping[int, State], audit: AuditContext, *, force: bool
+) -> None:
+    """Write a cancel request for each of these jobs that still counts as running."""
+    to_request = sorted(id for id, state in new_states.items() if state is State.RUNNING)
+    if not to_request:
+        return
+    db.dialect.note_cancels(conn, db, to_request, audit.by)
+    if force:
+        conn.execute(uncached(f"UPDATE rowlock_cancel SET forced = 1 WHERE job_id {db.dialect.in_ids(to_request)}"))
+    is_callers_transaction = not db.in_transaction(conn)
+    if is_callers_transaction:
+        # The caller may enqueue the same key next, while the job still holds it. From now on, enqueues check for that.
+        db.has_requested_cancels = True

@@ -44,9 +44,13 @@ def cancels_of_running(conn: Connection, db: SqlContext, ids: Collection[int]) -
     rows = fetch(conn, uncached(statement))
     late = sagas.among(conn, db, [row.id for row in rows], [Compensation.PAST_POINT])
     found = {row.id: CancelKind.FORCED if row.forced else CancelKind.PLAIN for row in rows if row.id not in late}
-    for kind, values in ((CancelKind.IN_SAGA, transitions.SAGA), (CancelKind.FORCED, [Compensation.DROPPED])):
-        plain = [id_ for id_ in found if found[id_] is CancelKind.PLAIN]
-        found |= dict.fromkeys(sagas.in_saga(conn, db, plain, values), kind)
+
+    def plain() -> list[int]:
+        return [id_ for id_, kind in found.items() if kind is CancelKind.PLAIN]
+
+    # A saga and its descendants may finish their running steps, unless `force` has dropped the saga's compensations.
+    found |= dict.fromkeys(sagas.in_saga(conn, db, plain(), transitions.SAGA), CancelKind.IN_SAGA)
+    found |= dict.fromkeys(sagas.in_saga(conn, db, plain(), [Compensation.DROPPED]), CancelKind.FORCED)
     return found
 
 
@@ -109,7 +113,8 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
     return CancelledPage(moved, following)
 
 
-def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[MovedJob]:
+def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], existing: set[int]) -> list[MovedJob]:
+    """Apply and delete the requests of the `loose` jobs, which no worker held. Return the jobs that are cancelled."""
     if not (ids := lock_requests(conn, db, loose)):
         return []
     # Lock the jobs too, so that they can't be replayed meanwhile.
@@ -118,10 +123,16 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], the
     rows = fetch(conn, uncached(jobs), db.now_params())
     ending = [row for row in rows if transitions.for_cancel_request(row) is transitions.APPLY_CANCEL]
     compensating = [row for row in rows if transitions.for_cancel_request(row) is transitions.CANCEL_SAGA]
+
+    # A job that is running without a valid lease has lost its worker, so store that attempt as lost.
     save(conn, db, [row.id for row in ending + compensating if row.state == State.RUNNING], LOST)
     transitions.APPLY_CANCEL.apply(conn, db, [row.id for row in ending])
     transitions.CANCEL_SAGA.apply(conn, db, [row.id for row in compensating])
-    forget(conn, db, {row.id for row in rows if row.compensation != Compensation.PAST_POINT} | (set(ids) - there))
+
+    # Leave a request that came after the point of no return to `discard_late`, which logs it.
+    handled = {row.id for row in rows if row.compensation != Compensation.PAST_POINT}
+    deleted_jobs = set(ids) - existing
+    forget(conn, db, handled | deleted_jobs)
     state, category = State.CANCELLED, ErrorCategory.CANCELLED
     return [MovedJob(row.id, row.job, row.queue, row.attempt, state, category, row.token) for row in ending]
 

@@ -36,8 +36,8 @@ class Canceller(Service):
         """Cancel the running attempts that have a cancel request."""
         # Capture the attempts before the query. Afterwards, the id may belong to a new attempt that wasn't cancelled.
         attempts = {attempt.id: attempt for attempt in snapshot(self._held) if attempt.awaits_cancel}
-        ids, max_batch = list(attempts), self.db.dialect.max_batch
-        for part in batched(ids, max_batch):
-            for id_, kind in (await self.query(self.db.aread(cancels_of_running, part))).items():
+        for part in batched(list(attempts), self.db.dialect.max_batch):
+            requests = await self.query(self.db.aread(cancels_of_running, part))
+            for id_, kind in requests.items():
                 attempts[id_].cancel(kind)
         return self._poll_s
