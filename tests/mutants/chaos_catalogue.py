@@ -52,9 +52,9 @@ BUGS: list[Mutant] = [
         "settle: reports a tenth of the successes without writing them",
         Change(
             f"{STORE}/jobs/settle.py",
-            "    done = _write(conn, db, written, wait=wait)\n",
-            "    dropped = {s.id for s in written if s.state is State.SUCCEEDED and hash(s.token) % 10 == 0}\n"
-            "    done = dropped | _write(conn, db, [s for s in written if s.id not in dropped], wait=wait)\n",
+            "    done = _write(conn, db, plan.to_write, wait=wait)\n",
+            "    dropped = {s.id for s in plan.to_write if s.state is State.SUCCEEDED and hash(s.token) % 10 == 0}\n"
+            "    done = dropped | _write(conn, db, [s for s in plan.to_write if s.id not in dropped], wait=wait)\n",
         ),
     ),
     bug("enqueue: ignores the delay", Change(f"{STORE}/jobs/insert.py", "delay_ms=each.delay_ms,", "delay_ms=0,")),
@@ -431,7 +431,7 @@ BUGS += [
     bug(
         "saga: a cancel of a running saga ends it",
         Change(
-            f"{STORE}/jobs/settle.py", "if s.id in asked or s.gives_up or s.abandoned]", "if s.state is State.DEAD]"
+            f"{STORE}/jobs/settle.py", "if s.id in requested or s.gives_up or s.abandoned]", "if s.state is State.DEAD]"
         ),
         Change(f"{STORE}/schema.py", "state NOT IN ('succeeded', 'cancelled')", "state <> 'succeeded'"),
     ),

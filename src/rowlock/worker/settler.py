@@ -239,17 +239,27 @@ class Settler(Service):
             take_back()
 
     def _can_defer(self, entry: Entry) -> bool:
+        """Return whether the queue's next claim can write this settlement."""
         attempt, settlement = entry
-        return (
-            not self._waiting  # otherwise the settler is about to write anyway
-            and attempt.owner in self._claiming
-            and settlement.state is State.SUCCEEDED
+        if self._waiting:  # the settler is about to write anyway
+            return False
+        if attempt.owner not in self._claiming:
+            return False
+        # A claim only marks jobs as succeeded. It stores nothing else, and reads no cancel request for them.
+        is_plain_success = (
+            settlement.state is State.SUCCEEDED
             and settlement.attachment is None
             and not settlement.yields_to_cancel
             and settlement.category is None
             and not settlement.drops_arguments
-            and not (attempt.in_doubt or attempt.record.limited or settlement.id in self._deferred)
         )
+        if not is_plain_success:
+            return False
+        if attempt.in_doubt:  # only a repeated settlement finds out whether the handler's transaction has committed
+            return False
+        if attempt.record.limited:  # other jobs may be waiting for its lock or limit
+            return False
+        return settlement.id not in self._deferred  # results are keyed by id
 
     def _take_deferred(self) -> list[Entry]:
         if self._defer_timer is not None:
@@ -269,7 +279,10 @@ class Settler(Service):
             self._report_result(entry, SettleResult.LOST)
             return
         entry.attempt.extend_renewal()
-        waits = self._settle_one(entry) if len(self._singles) < self._max_singles else self._retry_later(entry)
+        if len(self._singles) < self._max_singles:
+            waits = self._settle_one(entry)
+        else:
+            waits = self._retry_later(entry)
         task = self._singles[token] = asyncio.create_task(waits, name="rowlock settle one")
 
         def done(task: asyncio.Task[None]) -> None:

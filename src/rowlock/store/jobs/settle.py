@@ -6,7 +6,7 @@ state match and the lease hasn't expired.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from datetime import datetime
 from functools import lru_cache
@@ -37,30 +37,29 @@ def settle(
     Set `repeated` when retrying after a lost response. A job that has this token but is no longer running then counts
     as settled by the earlier try.
     """
-    cancelled, instead, written = set[int](), dict[int, SettleResult](), settlements
     # Cancel requests only affect unfinished work, so skip the queries if every attempt succeeded.
-    if unfinished := [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]:
-        asked = _cancelled(conn, db, [s.id for s in unfinished if not _is_decided(s)])
-        saga = sagas.among(conn, db, [s.id for s in unfinished if s.id in asked or s.gives_up or s.abandoned])
-        discard_late(conn, db, [id_ for id_, value in saga.items() if value == Compensation.PAST_POINT])
-        written = list[Settlement]()
-        for given in settlements:
-            s = _final(given, saga.get(given.id), is_asked=given.id in asked)
-            if s.gives_up and saga.get(s.id) == Compensation.OUTSTANDING:
-                if _compensate(conn, db, s, wait=wait):
-                    instead[s.id] = SettleResult.COMPENSATING
-                continue
-            written.append(s)
-            if s.id in asked and s.state is State.CANCELLED:
-                cancelled.add(s.id)
-            elif given.state is State.CANCELLED and s.state is State.PENDING:
-                instead[s.id] = SettleResult.REQUEUED
-    done = _write(conn, db, written, wait=wait)
-    if len(done) == len(settlements) and not cancelled and not instead:
+    unfinished = [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]
+    if unfinished:
+        requested, compensations = _read_cancels_and_sagas(conn, db, unfinished)
+        plan = _plan(settlements, requested, compensations)
+    else:
+        plan = _Plan(to_write=settlements)
+
+    compensating: set[int] = set()
+    for ending in plan.to_compensate:
+        if _compensate(conn, db, ending, wait=wait):
+            compensating.add(ending.id)
+    done = _write(conn, db, plan.to_write, wait=wait)
+    if len(done) == len(settlements) and not (plan.cancelled or plan.requeued):  # the common case
         return [SettleResult.SETTLED] * len(settlements)
-    done |= {id_ for id_, result in instead.items() if result is SettleResult.COMPENSATING}
-    results = zip(settlements, _explain(conn, db, settlements, done, cancelled, repeated=repeated), strict=True)
-    return [instead.get(s.id, each) if each is SettleResult.SETTLED else each for s, each in results]
+
+    results = _explain(conn, db, settlements, done | compensating, plan.cancelled, repeated=repeated)
+    for index, settlement in enumerate(settlements):
+        if settlement.id in compensating:
+            results[index] = SettleResult.COMPENSATING
+        elif settlement.id in plan.requeued and results[index] is SettleResult.SETTLED:
+            results[index] = SettleResult.REQUEUED
+    return results
 
 
 def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
@@ -72,6 +71,54 @@ def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpd
     """Return an update that marks jobs as succeeded, to run together with a claim. It stores no results."""
     records = [{"id": each.id, "token": each.token} for each in successes]
     return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records, ends_jobs=True)
+
+
+class _Plan(NamedTuple):
+    """The settlements to write, after cancel requests and sagas have changed some of them."""
+
+    to_write: Sequence[Settlement]
+    to_compensate: Sequence[Settlement] = ()
+    """The settlements of sagas that give up. They don't end yet, but begin their compensations."""
+    cancelled: Collection[int] = ()
+    """The jobs that a cancel request ends, whatever their attempts' outcomes were."""
+    requeued: Collection[int] = ()
+    """The jobs that become pending instead of cancelled, because they have passed their point of no return."""
+
+
+def _read_cancels_and_sagas(
+    conn: Connection, db: SqlContext, unfinished: Sequence[Settlement]
+) -> tuple[set[int], dict[int, str]]:
+    """Return the jobs that have a cancel request, and the `compensation` of each saga that may end now.
+
+    Delete the requests that came after a point of no return, because they can never take effect.
+    """
+    requested = _cancelled(conn, db, [s.id for s in unfinished if not _is_decided(s)])
+    may_end = [s.id for s in unfinished if s.id in requested or s.gives_up or s.abandoned]
+    compensations = sagas.among(conn, db, may_end)
+    past_point = [id_ for id_, value in compensations.items() if value == Compensation.PAST_POINT]
+    discard_late(conn, db, past_point)
+    return requested, compensations
+
+
+def _plan(settlements: Sequence[Settlement], requested: set[int], compensations: dict[int, str]) -> _Plan:
+    """Decide what to write, given the jobs that have a cancel request, and the sagas' `compensation`."""
+    to_write: list[Settlement] = []
+    to_compensate: list[Settlement] = []
+    cancelled: set[int] = set()
+    requeued: set[int] = set()
+    for given in settlements:
+        saga = compensations.get(given.id)
+        is_requested = given.id in requested
+        final = _final(given, saga, is_requested=is_requested)
+        if final.gives_up and saga == Compensation.OUTSTANDING:
+            to_compensate.append(final)
+            continue
+        to_write.append(final)
+        if is_requested and final.state is State.CANCELLED:
+            cancelled.add(given.id)
+        elif given.state is State.CANCELLED and final.state is State.PENDING:
+            requeued.add(given.id)
+    return _Plan(to_write, to_compensate, cancelled, requeued)
 
 
 def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
@@ -87,40 +134,40 @@ def _is_decided(settlement: Settlement) -> bool:
     return settlement.state is State.CANCELLED or settlement.category == ErrorCategory.REJECTED
 
 
-def _final(s: Settlement, saga: str | None, *, is_asked: bool) -> Settlement:
+def _final(s: Settlement, saga: str | None, *, is_requested: bool) -> Settlement:
     """Return the settlement to write, given the `compensation` of a saga, and whether the job has a cancel request."""
     if saga and s.abandoned:  # nothing compensates beside the handler, so a person has to decide
-        dead = Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.ABANDONED, summary=s.summary)
-        return dead if s.state in {State.DEAD, State.CANCELLED} else s
+        if s.state not in {State.DEAD, State.CANCELLED}:
+            return s
+        return Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.ABANDONED, summary=s.summary)
     if saga == Compensation.PAST_POINT:  # the cancel has lost the race, but may have stopped the attempt
-        requeued = Settlement(s.id, s.token, State.PENDING, "interrupted", refund=True)
-        return requeued if s.state is State.CANCELLED else s
-    if not is_asked or (s.state is State.SUCCEEDED and not saga):
+        if s.state is not State.CANCELLED:
+            return s
+        return Settlement(s.id, s.token, State.PENDING, "interrupted", refund=True)
+    # A saga doesn't keep its success, because its handler may have returned early on seeing the cancel.
+    keeps_success = s.state is State.SUCCEEDED and not saga
+    if not is_requested or keeps_success:
         return s
     return Settlement(s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=ErrorCategory.CANCELLED)
 
 
 def _compensate(conn: Connection, db: SqlContext, ending: Settlement, *, wait: bool) -> bool:
     """Write a saga's settlement, and begin its compensations. Return whether the job was still held."""
+    pending = msgspec.structs.replace(ending, state=State.PENDING)
     with db.transaction(conn):
-        if is_held := bool(_write(conn, db, [msgspec.structs.replace(ending, state=State.PENDING)], wait=wait)):
+        is_held = ending.id in _write(conn, db, [pending], wait=wait)
+        if is_held:
             transitions.COMPENSATE.apply(conn, db, [ending.id])
     return is_held
 
 
 def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, wait: bool) -> set[int]:
     """Write with one statement for each kind of outcome. Return the ids of the records that were still held."""
-    kinds: dict[_Kind, list[dict[str, Any]]] = {}
-    for settlement in settlements:
-        if settlement.state is State.SUCCEEDED and not settlement.category:  # the common case needs only id and token
-            is_plain = settlement.attachment is None and not settlement.drops_arguments
-            kind = _SUCCEEDED if is_plain else _kind(settlement)
-            kinds.setdefault(kind, []).append({"id": settlement.id, "token": settlement.token})
-        else:
-            kinds.setdefault(_kind(settlement), []).append(_values(db, settlement))
+    kinds = _values_by_kind(db, settlements)
     done: set[int] = set()
     # Commits are SQLite's bottleneck, so use one transaction for all kinds.
-    with db.transaction(conn) if len(kinds) > 1 and db.dialect.one_writer else nullcontext():
+    shares_commit = len(kinds) > 1 and db.dialect.one_writer
+    with db.transaction(conn) if shares_commit else nullcontext():
         for kind, records in kinds.items():
             assignments = _assignments(db.dialect, kind)
             for part in batched(records, db.dialect.max_batch):
@@ -131,6 +178,21 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
                         _write_related_rows(conn, db, kind, [each for each in settlements if each.id in held])
                 done |= held
     return done
+
+
+def _values_by_kind(db: SqlContext, settlements: Sequence[Settlement]) -> dict[_Kind, list[dict[str, Any]]]:
+    """Group the settlements by the statement that writes them. Return the parameters of each settlement."""
+    kinds: dict[_Kind, list[dict[str, Any]]] = {}
+    for settlement in settlements:
+        if settlement.state is State.SUCCEEDED and not settlement.category:  # the common case needs only id and token
+            is_plain = settlement.attachment is None and not settlement.drops_arguments
+            kind = _SUCCEEDED if is_plain else _kind(settlement)
+            values = {"id": settlement.id, "token": settlement.token}
+        else:
+            kind = _kind(settlement)
+            values = _values(db, settlement)
+        kinds.setdefault(kind, []).append(values)
+    return kinds
 
 
 def _write_related_rows(conn: Connection, db: SqlContext, kind: _Kind, settled: Sequence[Settlement]) -> None:
@@ -248,24 +310,39 @@ def _explain(
     db: SqlContext,
     settlements: Sequence[Settlement],
     done: set[int],
-    cancelled: set[int],
+    cancelled: Collection[int],
     *,
     repeated: bool,
 ) -> list[SettleResult]:
-    rest = [(s.id, s.token) for s in settlements if s.id not in done]
-    busy = valid_leases(conn, db, rest) if rest else set[int]()
-    own = _already_settled(conn, db, [pair for pair in rest if pair[0] not in busy]) if repeated else {}
+    """Return each settlement's result. For those that aren't `done`, ask the database why they weren't written."""
+    unwritten = [(s.id, s.token) for s in settlements if s.id not in done]
+    # If the lease is still valid, the statement has skipped the row because of a lock.
+    busy = valid_leases(conn, db, unwritten) if unwritten else set[int]()
+    settled_earlier: dict[int, Any] = {}
+    if repeated:
+        settled_earlier = _already_settled(conn, db, [(id_, token) for id_, token in unwritten if id_ not in busy])
+
     results: list[SettleResult] = []
     for settlement in settlements:
         id_ = settlement.id
-        if id_ in own and own[id_].hold == Hold.COMPENSATION:
-            results.append(SettleResult.COMPENSATING)
-        elif id_ in done or id_ in own:
-            turned = id_ in cancelled if id_ in done else own[id_].state == State.CANCELLED
-            results.append(SettleResult.CANCELLED if turned and not _is_decided(settlement) else SettleResult.SETTLED)
+        if id_ in done:
+            results.append(SettleResult.CANCELLED if id_ in cancelled else SettleResult.SETTLED)
+        elif id_ in settled_earlier:
+            results.append(_result_of_earlier_try(settlement, settled_earlier[id_]))
+        elif id_ in busy:
+            results.append(SettleResult.BUSY)
         else:
-            results.append(SettleResult.BUSY if id_ in busy else SettleResult.LOST)
+            results.append(SettleResult.LOST)
     return results
+
+
+def _result_of_earlier_try(settlement: Settlement, row: Any) -> SettleResult:
+    """Return the result of a try whose response was lost, from the row that it has written."""
+    if row.hold == Hold.COMPENSATION:
+        return SettleResult.COMPENSATING
+    if row.state == State.CANCELLED and not _is_decided(settlement):
+        return SettleResult.CANCELLED
+    return SettleResult.SETTLED
 
 
 def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, Any]:

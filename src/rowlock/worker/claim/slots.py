@@ -157,7 +157,8 @@ class Slots:
         try:
             fault_points.hit("claimed")
             while group := attempts[started : started + size]:
-                if ready := [each for each in group if self._prepare(each, unseen_s)]:
+                ready = [each for each in group if self._prepare(each, unseen_s)]
+                if ready:
                     self._run(kind.combine(ready))
                 started += len(group)
         except BaseException as error:  # noqa: BLE001 - requeue now, instead of waiting for lease expiry
@@ -206,7 +207,7 @@ class Slots:
             self._release(attempt, STILL_RUNNING_DELAY_MS)
             return False
         self.here[attempt.id] = attempt
-        waited = max(0.0, min(record.waited, unseen_s))
+        waited = max(0.0, min(record.waited, unseen_s))  # it wasn't waiting yet when the last poll found nothing
         series.count_claimed(waited)
         if self.resources.emits_claimed:
             self._emit("claimed", attempt, seconds=waited, state="running")
@@ -286,18 +287,21 @@ class Slots:
             return
         if result is SettleResult.REFUSED:
             settlement = retry_later(settlement)
+
+        # Report what the store has written. For a cancel request or a saga, that differs from the settlement.
         outcome, state = settlement.outcome, settlement.state
         if result is SettleResult.CANCELLED:
             outcome, state = "cancelled", State.CANCELLED
         elif result is SettleResult.COMPENSATING or result is SettleResult.REQUEUED:
-            outcome, state = outcome if state is State.DEAD else "interrupted", State.PENDING
+            if state is not State.DEAD:  # a handler's own decision keeps its outcome
+                outcome = "interrupted"
+            state = State.PENDING
+
         attempt.series.count_settled(outcome, has_error=settlement.error_class is not None)
         for hook in self.hooks.after_settlement:
             hook(attempt.record)
         if self.resources.emits_settled:
-            waits_for = settlement.waits_for if outcome == "snooze" else None
-            waits_for = "its compensations" if result is SettleResult.COMPENSATING else waits_for
-            self._emit("settled", attempt, outcome, state=state, waits_for=waits_for)
+            self._emit("settled", attempt, outcome, state=state, waits_for=_waits_for(settlement, result, outcome))
         if state is State.BLOCKED:
             attempt.series.count_blocked(str(settlement.category))
         if state is State.DEAD or state is State.BLOCKED:
@@ -386,3 +390,12 @@ class Slots:
     def _notify_change(self) -> None:
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
+
+
+def _waits_for(settlement: Settlement, result: SettleResult, outcome: str) -> str | None:
+    """Return what a settled job waits for now, for its event. `outcome` is the one that is reported."""
+    if result is SettleResult.COMPENSATING:
+        return "its compensations"
+    if outcome == "snooze":
+        return settlement.waits_for
+    return None
