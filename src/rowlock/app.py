@@ -582,6 +582,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         if caller is not None and lost_writes.is_watched(caller):
             created = [job.name for job, of_job in results.items() if any(each.created for each in of_job)]
             yield Step(lambda conn: lost_writes.expect_commit(conn, db, created))
+        # The results are grouped by job. Return them in the order of the calls.
         remaining = {job: iter(of_job) for job, of_job in results.items()}
         return [next(remaining[call.job]) for call in calls]
 

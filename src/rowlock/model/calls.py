@@ -28,7 +28,7 @@ def shared_connection(
             hint = call._placeholder._hint()  # noqa: SLF001
             raise ArgumentError(f"Job {call.job.name!r}: parameter {call.job._parameters.late!r} is missing ({hint}).")
         if call.job is job and call._call_options is options:
-            continue
+            continue  # the checks below have passed for the previous call
         job, options, first = call.job, call._call_options, calls[0].job
         if declared.get(job.name) is not job:
             raise ArgumentError(
@@ -40,8 +40,9 @@ def shared_connection(
                 f"{job.database!r}. They can't commit together, so enqueue them separately."
             )
         own = options.get("connection", connection)
-        differs = not detached and options.get("detached") != calls[0]._call_options.get("detached")
-        if differs or (connection is not None and own is not connection):
+        has_other_connection = connection is not None and own is not connection
+        has_other_detached = not detached and options.get("detached") != calls[0]._call_options.get("detached")
+        if has_other_connection or has_other_detached:
             raise ArgumentError(
                 f"{who}: item {index} (job {job.name!r}) was prepared for another transaction. Pass connection= or "
                 f"detached= to {who}, not to the items."

@@ -467,7 +467,8 @@ class ConfiguredJob(Generic[P, H]):
             request = self._request(payload, arguments)
         except (EncodeError, ArgumentError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
-            error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {with_stop(error)}{hint}",)
+            item = f", item {index}" if index >= 0 else ""
+            error.args = (f"job {job.name!r}{item}: {with_stop(error)}{hint}",)
             raise
         is_missing = parameters.late is not None and arguments.get(parameters.late) is parameters.placeholder
         return Call(job, request, self._call_options, parameters.placeholder if is_missing else None)
@@ -492,12 +493,15 @@ class ConfiguredJob(Generic[P, H]):
             raise ArgumentError(f"Job {job.name!r}: enqueue_many() takes a list. For one call, use enqueue().")
         shared = self.using(connection, detached=detached, **options)
         prepare, complete, takes_any = shared._prepare, shared._complete, bool(job._parameters.names)  # noqa: SLF001
-        return [
-            complete(item)
-            if type(item) is Call
-            else prepare(payload_max, (item,) if takes_any or item is not None else (), {}, index)
-            for index, item in enumerate(items)
-        ]
+        calls: list[Call] = []
+        for index, item in enumerate(items):
+            if type(item) is Call:
+                calls.append(complete(item))
+            elif item is None and not takes_any:  # None stands for a call of a job without parameters
+                calls.append(prepare(payload_max, (), {}, index))
+            else:
+                calls.append(prepare(payload_max, (item,), {}, index))
+        return calls
 
     def _complete(self, call: Call) -> Call:
         """Apply this object's `using` options to a prepared call. The call's own options take precedence."""

@@ -59,38 +59,47 @@ class Parameters(WireType[Arguments]):
         parameters = [each for parameter in parameters for each in _unpacked(parameter, where, names)]
         self.context = _annotated_as(Context, parameters, where)
         """The name of the parameter that gets the Context."""
-        late_class = _late_class(parameters)
-        self.late = None if late_class is None else _annotated_as(late_class, parameters, where)
+        self.late: str | None = None
         """The name of the parameter that gets a `LateArgument`."""
-        self.placeholder = None if late_class is None else late_class._placeholder()
+        self.placeholder: LateArgument | None = None
         """The stand-in value for the `late` parameter, used when `prepare` is called without it."""
+        if (late_class := _late_class(parameters)) is not None:
+            self.late = _annotated_as(late_class, parameters, where)
+            self.placeholder = late_class._placeholder()
+
+        # The worker passes the Context. All other parameters come from the call, and are stored.
         stored = [each for each in parameters if each.name != self.context]
-        name = None if self.context else next((each.name for each in stored if each.name in ("ctx", "context")), None)
-        self._hint = f" If the worker should pass {name!r}, annotate it: `{name}: rowlock.Context`." if name else ""
+        self._hint = "" if self.context else _context_hint(stored)
         self.first = stored[0].name if stored else None
         self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
+
         self._call_order = [each for each in parameters if each.kind in _POSITIONAL]
-        self._positional = [each.name for each in stored if each.kind in _POSITIONAL and each.name != self.late]
+        # `bind` finds a `LateArgument` by its type, so that parameter takes no position.
+        self._positional = [name for name in _names_of_kind(stored, *_POSITIONAL) if name != self.late]
         self._plain = self._positional if len(self._positional) == len(parameters) else None
         """The parameter names, if all parameters can be passed by position. Such calls take a fast path."""
-        self.keywords = frozenset(each.name for each in stored if each.kind in _KEYWORD)
-        self._var_args = next((each.name for each in stored if each.kind is Parameter.VAR_POSITIONAL), None)
-        self._var_kwargs = next((each.name for each in stored if each.kind is Parameter.VAR_KEYWORD), None)
+        self.keywords = frozenset(_names_of_kind(stored, *_KEYWORD))
+        self._var_args = next(_names_of_kind(stored, Parameter.VAR_POSITIONAL), None)
+        self._var_kwargs = next(_names_of_kind(stored, Parameter.VAR_KEYWORD), None)
+
         compiler = Compiler(names)
         self._shapes = {each.name: _shape_of(each, compiler, where) for each in stored}
         self.names = tuple(self._shapes)
         self._required = self._shapes.keys() - {*self.defaults, self._var_args, self._var_kwargs}
-        variadic = {self._var_args: VAR_ARGS, self._var_kwargs: VAR_KWARGS}
-        marks = {name: variadic.get(name, PASSED) for name in sorted(self._shapes.keys() - self._required)}
-        self._marks = marks if DIGITS + 1 + len(marks) <= MAX_LENGTH else {}
+        self._marks = self._marks_of_optional()
         self.loosely_typed = compiler.loosely_typed
-        first = self._shapes[self.first].schema(()) if self.first else None
-        self.fields: tuple[str, ...] = ()
+        self.fields = _field_names(self._shapes[self.first]) if self.first else ()
         """The fields of the first parameter, if it is a payload class."""
-        if isinstance(first, list) and first[0] == "record" and isinstance(first[1], dict):
-            self.fields = tuple(first[1])
         shape = Shape("parameters", self._encode_arguments, self._decode_arguments, self._schema)
         super().__init__(None, "the arguments", shape, recursive=compiler.recursive, runs_code=compiler.runs_code)
+
+    def _marks_of_optional(self) -> dict[str, str]:
+        """Return the mark that each optional parameter adds to the fingerprint of a call that passes it."""
+        optional = sorted(self._shapes.keys() - self._required)
+        if DIGITS + 1 + len(optional) > MAX_LENGTH:  # the signature's digits, a dash, and the marks
+            return {}
+        variadic = {self._var_args: VAR_ARGS, self._var_kwargs: VAR_KWARGS}
+        return {name: variadic.get(name, PASSED) for name in optional}
 
     # --- from a call to arguments by name, and back -------------------------------------------------------
 
@@ -327,6 +336,26 @@ def _annotated_as(cls: type, parameters: Sequence[Parameter], where: str) -> str
             f"a job takes at most one {cls.__name__}, and not as *args or **kwargs."
         )
     return found[0].name if found else None
+
+
+def _names_of_kind(parameters: Sequence[Parameter], *kinds: object) -> Iterator[str]:
+    return (each.name for each in parameters if each.kind in kinds)
+
+
+def _context_hint(parameters: Sequence[Parameter]) -> str:
+    """Return advice for a missing argument, if a parameter is named like the Context but isn't annotated as one."""
+    for each in parameters:
+        if each.name in ("ctx", "context"):
+            return f" If the worker should pass {each.name!r}, annotate it: `{each.name}: rowlock.Context`."
+    return ""
+
+
+def _field_names(shape: Shape) -> tuple[str, ...]:
+    """Return the fields of a payload class, or nothing for any other type."""
+    schema = shape.schema(())
+    if isinstance(schema, list) and schema[0] == "record" and isinstance(schema[1], dict):
+        return tuple(schema[1])
+    return ()
 
 
 def _shape_of(parameter: Parameter, compiler: Compiler, where: str) -> Shape:

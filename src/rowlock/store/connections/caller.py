@@ -127,12 +127,13 @@ class Write(Generic[T]):
 
     def run(self, connection: object, who: str) -> T:
         """Run the operation. `connection` is the caller's argument, and `who` begins the messages of errors."""
-        db, chosen = self.db, self.binding.choose(self.db, connection, detached=self.detached, who=who)
-        with (
-            db.ambient_connection(always=self.enqueues > 0, atomic=self.enqueues > 1)
-            if chosen is AMBIENT
-            else borrowing(chosen)
-        ) as given:
+        db = self.db
+        chosen = self.binding.choose(db, connection, detached=self.detached, who=who)
+        if chosen is AMBIENT:
+            opening = db.ambient_connection(always=self.enqueues > 0, atomic=self.enqueues > 1)
+        else:
+            opening = borrowing(chosen)
+        with opening as given:
             conn = None if given is None else sync_connection(given, who=who)
             lost_writes.note_session(given)
             operation, what = (self.operation, ENQUEUE) if self.enqueues else (self._change(who), CHANGE)
@@ -140,10 +141,14 @@ class Write(Generic[T]):
 
     async def arun(self, connection: object, who: str) -> T:
         """`run` for async code, with the same arguments, result and errors."""
-        db, chosen = self.db, self.binding.choose(self.db, connection, detached=self.detached, who=who)
+        db = self.db
+        chosen = self.binding.choose(db, connection, detached=self.detached, who=who)
         may_be_frameworks = chosen is AMBIENT or isinstance(chosen, Connection)  # a batch binds that connection
-        if may_be_frameworks and (call := db.on_framework_thread(lambda: self.run(connection, who))) is not None:
-            return await call
+        if may_be_frameworks:
+            # A web framework's connection belongs to one thread, so the sync form has to run there.
+            call = db.on_framework_thread(lambda: self.run(connection, who))
+            if call is not None:
+                return await call
         with borrowing(None if chosen is AMBIENT else chosen) as given:
             conn = None if given is None else await async_connection(given, who=who)
             lost_writes.note_session(given)
@@ -158,7 +163,8 @@ class Write(Generic[T]):
         label = self.label or who
         if not self.is_deduplicated:
             self.binding.note_write(f"made a change ({label})")
-        if (caller := (yield GET_CALLER)) and lost_writes.is_watched(caller):
+        caller = yield GET_CALLER
+        if caller and lost_writes.is_watched(caller):
             yield Step(lambda conn: lost_writes.expect_commit(conn, self.db, [label], "A change ({})"))
         return result
 

@@ -72,10 +72,13 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
     async def do(step: Step) -> Any:
         if step is GET_CALLER:
             return caller
-        return step.work(caller) if caller is not None and step.on is On.CALLER else db.run(_do, step)
+        if caller is not None and step.on is On.CALLER:
+            return step.work(caller)
+        return db.run(_do, step)
 
     if caller is not None and what != ENQUEUE:
         operation = _in_same_database(db, operation)
+    # A sync call on an event loop blocks that loop, so it doesn't wait again after a lock timeout.
     is_patient = asyncio._get_running_loop() is None  # noqa: SLF001 - exported
     try:
         with qualifying(caller, db), rowlock_writing(caller), nullcontext() if caller is None else guarding(caller):
@@ -100,7 +103,9 @@ async def arun(
             return caller and caller.sync_connection
         if caller is not None and step.on is On.CALLER:
             return await cancellable(caller.run_sync(step.work))
-        return await (db.aread_concurrently if step.on is On.OUTSIDE_SNAPSHOT else db.arun)(_do, step)
+        if step.on is On.OUTSIDE_SNAPSHOT:
+            return await db.aread_concurrently(_do, step)
+        return await db.arun(_do, step)
 
     if caller is not None and what != ENQUEUE:
         operation = _in_same_database(db, operation)
@@ -119,7 +124,8 @@ async def _run_steps(
     is_patient: bool,
 ) -> T:
     """Run each step, and send its result or exception back into the generator."""
-    failed_on, patient_since = On.CALLER, monotonic() if is_patient else -inf
+    failed_on = On.CALLER
+    patient_since = monotonic() if is_patient else -inf
     if not (joined or db.installation or db.has_checked_version):  # `check_database` covers a joined operation
         operation = _after_version_check(db, operation)
     with _explained(db, what, joined=joined, failed_on=lambda: failed_on):
@@ -128,13 +134,18 @@ async def _run_steps(
             step = next(operation)
             while True:
                 try:
-                    result: Any = [] if step.on is On.OUTSIDE_SNAPSHOT and not joined else await do(step)
+                    if step.on is On.OUTSIDE_SNAPSHOT and not joined:  # without a caller, no snapshot hides anything
+                        result: Any = []
+                    else:
+                        result = await do(step)
                 except BaseException as error:  # noqa: BLE001 - retried, or thrown into the generator
-                    tries, failed_on = tries + 1, step.on
+                    tries += 1
+                    failed_on = step.on
                     if not _may_repeat(db, step, error, tries, joined=joined, since=patient_since):
                         step = operation.throw(error)
                 else:
-                    step, tries = operation.send(result), 0
+                    step = operation.send(result)
+                    tries = 0
         except StopIteration as ended:
             return ended.value
 
@@ -179,7 +190,9 @@ def atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
         return [work(conn)]
 
     done: list[T] = yield Step(unless_autocommit)
-    return done[0] if done else (yield Step(lambda conn: _do(conn, db, Step(work)), On.OWN))
+    if done:
+        return done[0]
+    return (yield Step(lambda conn: _do(conn, db, Step(work)), On.OWN))
 
 
 def _do(conn: Connection, db: Database, step: Step) -> Any:
@@ -191,14 +204,18 @@ def _do(conn: Connection, db: Database, step: Step) -> Any:
 
 def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, joined: bool, since: float) -> bool:
     """Return whether to retry the step, because the server has rolled back Rowlock's own transaction."""
-    own = step.on is On.OWN or (step.on is On.CALLER and not joined)
+    is_own_transaction = step.on is On.OWN or (step.on is On.CALLER and not joined)
+    if not is_own_transaction:
+        return False
     errors = db.dialect.errors
-    if own and isinstance(error, DBAPIError) and errors.is_lock_timeout(error) and db.dialect.has_server:
-        return may_wait_for_lock(since)  # on SQLite, the lock is often the handler's own
-    if not own or tries > OWN_RETRIES:
+    is_lock_timeout = isinstance(error, DBAPIError) and errors.is_lock_timeout(error)
+    if is_lock_timeout and db.dialect.has_server:  # on SQLite, the lock is often the handler's own
+        return may_wait_for_lock(since)
+    if tries > OWN_RETRIES:
         return False
     if isinstance(error, DatabaseUnavailable):
-        return errors.code(error.__cause__ or error) in errors.idle_timeouts and may_keep_waiting(monotonic())
+        was_closed_as_idle = errors.code(error.__cause__ or error) in errors.idle_timeouts
+        return was_closed_as_idle and may_keep_waiting(monotonic())
     return isinstance(error, DBAPIError) and errors.is_conflict(error)
 
 
@@ -211,16 +228,7 @@ def _explained(db: Database, what: str, *, joined: bool, failed_on: Callable[[],
         dialect = db.dialect
         if dialect.errors.is_lock_timeout(error):
             is_callers = joined and failed_on() is not On.OWN
-            if is_callers and dialect.has_server:  # the server may have aborted it, and COMMIT wouldn't say so
-                raise TransactionConflict(
-                    f"Another transaction in {where(db)} blocked {what} for longer than your connection allows. Roll "
-                    "back, and run the whole transaction again."
-                ) from error
-            bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.lock_wait_ms)"
-            raise DatabaseBusy(
-                f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written "
-                "in this step. Try again."
-            ) from error
+            raise _lock_timeout_error(db, what, is_callers=is_callers) from error
         if not joined:
             raise
         if dialect.errors.is_missing_table(error):
@@ -246,3 +254,17 @@ def _explained(db: Database, what: str, *, joined: bool, failed_on: Callable[[],
         if not joined:
             raise
         raise inactive_transaction_error(error, f"{what} in {where(db)}") from error
+
+
+def _lock_timeout_error(db: Database, what: str, *, is_callers: bool) -> TransactionConflict | DatabaseBusy:
+    """Return the error for a lock timeout, in the caller's transaction or in Rowlock's own."""
+    if is_callers and db.dialect.has_server:  # the server may have aborted it, and COMMIT wouldn't say so
+        return TransactionConflict(
+            f"Another transaction in {where(db)} blocked {what} for longer than your connection allows. Roll back, "
+            "and run the whole transaction again."
+        )
+    bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.lock_wait_ms)"
+    return DatabaseBusy(
+        f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written in this "
+        "step. Try again."
+    )
