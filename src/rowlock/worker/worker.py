@@ -268,48 +268,28 @@ class Worker:
     async def _build(self, slots: int | None = None, max_memory_mb: int | None = None) -> None:
         """Create the `DatabaseWorker`s. `slots` overrides every queue's concurrency, unless it is None."""
         await self.enter_lifespan()
-        loop, app = asyncio.get_running_loop(), self._app
-        names = [
-            name for name in self.jobs if self.served.get(name) or any(each.slots for each in self.consumers[name])
-        ]
-        queues = {name: {queue: slots or self.slots_of(queue) for queue in self.served.get(name, ())} for name in names}
-        consumed = {
-            name: {each: {queue: slots or size for queue, size in each.slots.items()} for each in self.consumers[name]}
-            for name in names
-        }
-        max_threads = sum(sum(queues[name].values()) for name in names if app.databases[name].tenant is None)
-        max_threads += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
-        # One extra thread opens the next record's connection while all handlers are busy.
-        threads = self._threads(loop, max_threads + 1)
-        events = Events(self._app._hooks)
-        self._resources = WorkerResources(
-            loop,
-            threads,
-            events,
-            self.health,
-            jitter=self._jitter,
-            tally=app._meter.begin(),
-            on_stuck=self._stuck,
-            state=self._lifespan.state,
-            max_memory_mb=max_memory_mb,
-            node=None if self.host is None else self.host.node,
-            is_responding=(lambda: True) if self.host is None else self.host.is_responding,
-        )
+        app = self._app
+        names = [name for name in self.jobs if self._has_queues(name)]
+        queues = {name: self._job_slots(name, slots) for name in names}
+        consumed = {name: self._consumer_slots(name, slots) for name in names}
+
+        # Tenant schemas share the slots of their database's job queues, so count those only once.
+        max_handlers = sum(sum(queues[name].values()) for name in names if app.databases[name].tenant is None)
+        for consumers in consumed.values():
+            max_handlers += sum(sum(sizes.values()) for sizes in consumers.values())
+        self._resources = resources = self._create_resources(max_handlers, max_memory_mb)
         if self._owns_loop:
-            stray_tasks.install(loop)
+            stray_tasks.install(resources.loop)
         log_fields.install()
-        tenants: dict[str, dict[str, Preparation | None]] = {app.databases[name].declared_name: {} for name in names}
-        for name in names:
-            if (db := app.databases[name]).tenant is not None and slots is None:  # a drain runs one job at a time
-                tenants[db.declared_name][name] = self._unprepared.get(name)
+
         groups = {
-            name: SchemaGroup(app, self._resources, self.jobs[name], queues[name], listed, self._handlers)
-            for name, listed in tenants.items()
+            name: SchemaGroup(app, resources, self.jobs[name], queues[name], tenants, self._handlers)
+            for name, tenants in self._tenants_by_database(names, is_drain=slots is not None).items()
         }
         self.database_workers = [
             DatabaseWorker(
                 app,
-                self._resources,
+                resources,
                 self.jobs[name],
                 queues[name],
                 consumed[name],
@@ -318,6 +298,50 @@ class Worker:
             )
             for name in names
         ]
+
+    def _has_queues(self, database: str) -> bool:
+        """Return whether this worker serves a job queue or a consumer's queue in a database."""
+        return bool(self.served.get(database)) or any(each.slots for each in self.consumers[database])
+
+    def _job_slots(self, database: str, override: int | None) -> dict[str, int]:
+        """Return the number of slots of each job queue in a database."""
+        return {queue: override or self.slots_of(queue) for queue in self.served.get(database, ())}
+
+    def _consumer_slots(self, database: str, override: int | None) -> dict[Consumer, dict[str, int]]:
+        """Return the number of slots of each queue, for each consumer in a database."""
+        return {
+            consumer: {queue: override or size for queue, size in consumer.slots.items()}
+            for consumer in self.consumers[database]
+        }
+
+    def _create_resources(self, max_handlers: int, max_memory_mb: int | None) -> WorkerResources:
+        """Create what the `DatabaseWorker`s share, with enough threads to run `max_handlers` at once."""
+        loop = asyncio.get_running_loop()
+        # One extra thread opens the next record's connection while all handlers are busy.
+        threads = self._threads(loop, max_handlers + 1)
+        return WorkerResources(
+            loop,
+            threads,
+            Events(self._app._hooks),
+            self.health,
+            jitter=self._jitter,
+            tally=self._app._meter.begin(),
+            on_stuck=self._stuck,
+            state=self._lifespan.state,
+            max_memory_mb=max_memory_mb,
+            node=None if self.host is None else self.host.node,
+            is_responding=(lambda: True) if self.host is None else self.host.is_responding,
+        )
+
+    def _tenants_by_database(self, names: list[str], *, is_drain: bool) -> dict[str, dict[str, Preparation | None]]:
+        """Return the tenant schemas that share each database's slots, with the preparation that each still needs."""
+        tenants: dict[str, dict[str, Preparation | None]] = {}
+        for name in names:
+            db = self._app.databases[name]
+            of_database = tenants.setdefault(db.declared_name, {})
+            if db.tenant is not None and not is_drain:  # a drain runs one job at a time, so nothing is shared
+                of_database[name] = self._unprepared.get(name)
+        return tenants
 
     async def _watch(self, host: Host) -> None:
         """Report when the host begins to hang, and when it responds again."""

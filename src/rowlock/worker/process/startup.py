@@ -233,28 +233,38 @@ def mode_of(app: AppView, mode: str | None) -> str:
             f"Mode {mode!r} conflicts with runtime.mode {of_file!r} in the settings. Leave out --mode, or set "
             'runtime.mode to "all".'
         )
-    jobs = has_work(app)
-    http = app.settings.http.app is not None
-    services = any(feature.has_work(app) for feature in features_of(app))
-    if jobs and mode is None and of_file is None and app.settings._source_file is not None:
+    given = mode or of_file
+    has_jobs = has_work(app)
+    has_http = app.settings.http.app is not None
+    has_services = any(feature.has_work(app) for feature in features_of(app))
+    if given is None and has_jobs and app.settings._source_file is not None:
         raise StartRefused(
             f"{origin}: runtime.mode is missing. Set it to what this deployment runs: api, worker or all."
         )
-    asked = mode or of_file or ("all" if jobs and http else "api" if http else "worker")
-    if asked == "all" and not (http and (jobs or services)):  # it runs whatever the program has
-        asked = "api" if http else "worker"
-    if asked != "worker" and not http:
+
+    has_worker = has_jobs or has_services
+    if given == "all":
+        chosen = _mode_for(has_http=has_http, has_worker=has_worker)
+    else:  # a program that serves HTTP and has no jobs is an API by default, even if it has services
+        chosen = given or _mode_for(has_http=has_http, has_worker=has_jobs)
+
+    if chosen != "worker" and not has_http:
+        alternative = ", or use the mode 'worker'" if has_jobs else ""
+        raise StartRefused(f"Mode {chosen!r} serves HTTP, but http.app is missing in {origin}. Add it{alternative}.")
+    if chosen != "api" and not has_worker:
         raise StartRefused(
-            f"Mode {asked!r} serves HTTP, but http.app is missing in {origin}. Add it"
-            + (", or use the mode 'worker'." if jobs else ".")
-        )
-    if asked != "api" and not (jobs or services):
-        raise StartRefused(
-            f"Mode {mode or of_file or asked!r} runs jobs, but this application has no job with a handler, no "
+            f"Mode {given or chosen!r} runs jobs, but this application has no job with a handler, no "
             "subscription and no lifecycle. Declare one, or add its module to App(include=[…]). In Django, tasks "
             "belong in an installed app's tasks.py."
         )
-    return asked
+    return chosen
+
+
+def _mode_for(*, has_http: bool, has_worker: bool) -> str:
+    """Return the mode that runs whatever the program has."""
+    if not has_http:
+        return "worker"
+    return "all" if has_worker else "api"
 
 
 def asgi_of(app: AppView, mode: str) -> Any:

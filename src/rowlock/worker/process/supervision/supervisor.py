@@ -201,6 +201,7 @@ class Supervisor:
         """The names of dead processes, kept until a new process has released their jobs."""
         self._is_up = False
         self._was_full = False
+        """Whether all `number` processes have ever been ready at the same time."""
         self._pause_s = 0.0
         self._next_at = 0.0
         self._stopping: tuple[int, float] | None = None
@@ -368,32 +369,49 @@ class Supervisor:
         self._was_full |= sum(each.is_ready for each in self._processes) >= self._number
 
     def _on_end(self, process: Process, code: int) -> None:
-        if code or not process.is_leaving:
-            process.kill()  # kill leftover subprocesses before their jobs are retried
-        self._dead = [*self._dead, process.name][-MAX_DEAD:]
-        if process.reads_backlog and (heir := next((each for each in self._processes if each.is_ready), None)):
-            heir.let_read_backlog()
+        """Decide what follows the end of a process. `code` is negative if a signal has killed it.
+
+        This starts no process. `_start_missing` does that, once `_next_at` has come.
+        """
+        self._clean_up_after(process, code)
+        has_crashed = code != 0 and process.is_ready  # a process that wasn't ready had no jobs
+        has_startup_error = code > 0 and not process.is_ready
         if self._stopping is not None:
-            if code and process.is_ready:  # a process that wasn't ready had no jobs
+            if has_crashed:
                 self._code = self._code or 1
-        elif process.is_retired:
-            if code and process.is_ready:
+        elif process.is_retired:  # it already counts as missing
+            if has_crashed:
                 log.warning("worker process %d %s while it was finishing its jobs", process.pid, describe_exit(code))
-        elif self._burst and code == 0 and process.is_ready:
+        elif self._burst and code == 0 and process.is_ready:  # it has run out of due jobs, so don't replace it
             self._number -= 1
-        elif self._changes is not None and code > 0 and not process.is_ready:
+        elif has_startup_error and self._changes is not None:  # with --reload
             log.warning("the program can't start. Fix the error above, and the worker will restart when you save.")
             self._next_at = float("inf")
-        elif code > 0 and not process.is_ready and not self._was_full:
+        elif has_startup_error and not self._was_full:
             self._code, self._stopping = code, (0, 0.0)  # a restart would repeat the logged startup error
             self._end_all()
         else:
-            if monotonic() - process.began_at > HEALTHY_S:
-                self._pause_s = self._next_at = 0.0
-            else:
-                self._back_off()
-            when = f" in {self._pause_s:g} s" if self._pause_s else ""
-            log.warning("worker process %d %s. Starting another one%s.", process.pid, describe_exit(code), when)
+            self._schedule_restart(process, code)
+
+    def _clean_up_after(self, process: Process, code: int) -> None:
+        """End what a process has left running, and pass on its jobs and its duty to report the queue sizes."""
+        is_planned = code == 0 and process.is_leaving
+        if not is_planned:
+            process.kill()  # kill leftover subprocesses before their jobs are retried
+        self._dead = [*self._dead, process.name][-MAX_DEAD:]
+        if process.reads_backlog:
+            heir = next((each for each in self._processes if each.is_ready), None)
+            if heir is not None:
+                heir.let_read_backlog()
+
+    def _schedule_restart(self, process: Process, code: int) -> None:
+        """Let another process start at once, or after a growing pause if this one has ended soon after its start."""
+        if monotonic() - process.began_at > HEALTHY_S:
+            self._pause_s = self._next_at = 0.0
+        else:
+            self._back_off()
+        when = f" in {self._pause_s:g} s" if self._pause_s else ""
+        log.warning("worker process %d %s. Starting another one%s.", process.pid, describe_exit(code), when)
 
     def _end_all(self) -> None:
         for process in self._processes:
