@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -26,7 +25,7 @@ from rowlock.features.schedules.resolver import (
     reason,
     rows_of,
 )
-from rowlock.features.schedules.schedule import decode_schedule
+from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.durations import about
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
@@ -130,48 +129,102 @@ def get(conn: Connection, db: Database, app: AppView, name: str) -> ScheduleInfo
 def _describe(
     conn: Connection, db: Database, resolver: Resolver, names: Sequence[str], loaded: Mapping[str, ScheduleRow]
 ) -> list[ScheduleInfo]:
+    """Describe the schedules with these names. `loaded` has the rows that were already read."""
+    # A declared schedule can also have rows under its aliases.
     declared = {alias for name in names if name in resolver.by_name for alias in resolver.by_name[name].names}
     stored = {**loaded, **sql.read(conn, db, declared - loaded.keys())}
     payload_schemas.load(conn, db, {row.fingerprint for row in stored.values()})
-    now, states = database_now(conn, db), sql.job_states(conn, db, (row.last_id for row in stored.values()))
+    now = database_now(conn, db)
+    job_states = sql.job_states(conn, db, (row.last_id for row in stored.values()))
 
     def info(name: str) -> ScheduleInfo:
-        own = resolver.by_name.get(name)
+        own = resolver.by_name.get(name)  # None unless this application declares it
         rows = rows_of(own, stored) if own else [stored[name]]
-        row = sql.furthest(rows) if rows else None
+        row = sql.furthest(rows) if rows else None  # None until a worker has seen the declaration
         state, cause = _state(resolver, own, rows)
-        schedule = own.schedule if own else decode_schedule(rows[0].timing)
+        schedule = own.schedule if own else decode_schedule(rows[0].timing)  # None if the stored times are invalid
         next_at = None
         if schedule and state in (ScheduleState.OK, ScheduleState.NEW):
-            next_at = row.next_at if row and row.backlog else schedule.next(row.cursor_at if row else now)
-            state = state if next_at else ScheduleState.ENDED
-        arguments, paused = None, next((each for each in rows if each.paused_at), None)
-        with suppress(DecodeError, RecursionError):
-            arguments = own.call()._request.payload if own else decode_call(rows[0].request).payload
-        return ScheduleInfo(
+            next_at = _next_run(schedule, row, now)
+            if next_at is None:
+                state = ScheduleState.ENDED
+        bare = ScheduleInfo(
             name=own.name if own else name,
             database=db.name,
             state=state,
             job=own.job.name if own else rows[0].job,
             declared=own is not None or rows[0].declared,
-            expression=str(schedule or ""),
-            description=schedule.describe() if schedule else "",
-            start_at=schedule.start_at if schedule else None,
-            end_at=schedule.end_at if schedule else None,
+            expression="",
+            description="",
+            start_at=None,
+            end_at=None,
             next=next_at,
             lag=now - min(next_at or now, now),
-            last=row.last_run_at if row else None,
-            last_state=states.get(row.last_id) if row else None,
-            recent_ids=tuple(row.job_ids) if row else (),
-            overlap=schedule.overlap if schedule else "allow",
-            skipped=max(row.skipped, 0) if row else 0,
-            paused_at=paused.paused_at if paused else None,
-            paused_by=paused.paused_by if paused else None,
+            last=None,
+            last_state=None,
+            recent_ids=(),
+            overlap="allow",
+            skipped=0,
+            paused_at=None,
+            paused_by=None,
             problem=f"{cause}; {ADVICE}" if state is ScheduleState.BROKEN else cause,
-            arguments=arguments,
+            arguments=_arguments(own, rows),
         )
+        described = _with_times(bare, schedule)
+        described = _with_runs(described, row, job_states)
+        return _with_pause(described, rows)
 
     return [info(name) for name in names]
+
+
+def _next_run(schedule: Schedule, row: ScheduleRow | None, now: datetime) -> datetime | None:
+    """Return the time of the next run, or None if there is none. Missed runs that are still owed come first."""
+    if row is None:
+        return schedule.next(now)
+    if row.backlog:
+        return row.next_at
+    return schedule.next(row.cursor_at)
+
+
+def _arguments(own: Definition | None, rows: Sequence[ScheduleRow]) -> str | None:
+    """Return the declared or else the stored arguments, or None if they can't be read."""
+    try:
+        request = own.call()._request if own else decode_call(rows[0].request)
+    except (DecodeError, RecursionError):
+        return None
+    return request.payload
+
+
+def _with_times(info: ScheduleInfo, schedule: Schedule | None) -> ScheduleInfo:
+    if schedule is None:
+        return info
+    return replace(
+        info,
+        expression=str(schedule),
+        description=schedule.describe(),
+        start_at=schedule.start_at,
+        end_at=schedule.end_at,
+        overlap=schedule.overlap,
+    )
+
+
+def _with_runs(info: ScheduleInfo, row: ScheduleRow | None, job_states: Mapping[int | None, State]) -> ScheduleInfo:
+    if row is None:
+        return info
+    return replace(
+        info,
+        last=row.last_run_at,
+        last_state=job_states.get(row.last_id),
+        recent_ids=tuple(row.job_ids),
+        skipped=max(row.skipped, 0),
+    )
+
+
+def _with_pause(info: ScheduleInfo, rows: Sequence[ScheduleRow]) -> ScheduleInfo:
+    for row in rows:
+        if row.paused_at:  # a pause under any of the schedule's names counts
+            return replace(info, paused_at=row.paused_at, paused_by=row.paused_by)
+    return info
 
 
 def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRow]) -> tuple[ScheduleState, str | None]:
@@ -189,9 +242,13 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRo
     resolved = resolver.resolve(row)
     if resolved is Fault.UNDECLARED:
         return ScheduleState.GONE, "it was removed from the code, or belongs to another program"
-    if problem := resolved if isinstance(resolved, Fault) else "" if own else row.problem:
-        return ScheduleState.BROKEN, reason(problem, row.job)
-    return ScheduleState.PAUSED if any(each.paused_at for each in rows) else ScheduleState.OK, None
+    if isinstance(resolved, Fault):
+        return ScheduleState.BROKEN, reason(resolved, row.job)
+    if own is None and row.problem:  # a worker has suspended it
+        return ScheduleState.BROKEN, reason(row.problem, row.job)
+    if any(each.paused_at for each in rows):
+        return ScheduleState.PAUSED, None
+    return ScheduleState.OK, None
 
 
 def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, list[ScheduleRow]]:
@@ -228,36 +285,62 @@ def _is_same_call(one: Definition, other: Definition) -> bool:
 def problems(conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT) -> list[Problem]:
     """Return the changed, broken, late, skipping and paused schedules. Each cause is one problem."""
     resolver, now = Resolver(app, db), database_now(conn, db)
-    found = [
-        _change_problem(each.name, rows)
-        for each, rows in changed(conn, db, app).items()
-        if is_name_taken(rows) or not resolver.follow
+    aliases = {name for each in resolver.declared for name in each.names[1:]}
+    return [
+        *_unaccepted(conn, db, app, follow=resolver.follow),
+        *_broken(conn, db, resolver, now),
+        *_late(conn, db, resolver, now),
+        *_paused(conn, db, aliases),
+        *_skipping(conn, db, aliases, now, max_wait),
     ]
+
+
+def _unaccepted(conn: Connection, db: Database, app: AppView, *, follow: bool) -> Iterator[Problem]:
+    """Report the changed schedules that wait for a person. With `follow`, new times take over by themselves."""
+    for definition, rows in changed(conn, db, app).items():
+        if is_name_taken(rows) or not follow:
+            yield _change_problem(definition.name, rows)
+
+
+def _broken(conn: Connection, db: Database, resolver: Resolver, now: datetime) -> Iterator[Problem]:
+    """Report the schedules that a worker has suspended, or whose stored call this application can't enqueue."""
+    # Declared schedules have no stored call, and so no fingerprint.
     groups = [(problem, version) for problem, version in sql.versions(conn, suspended=False) if version.fingerprint]
     payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
     announced = sql.announced(conn, now) if groups else ()
-    for suspended, version in groups:
-        fault = suspended or resolver.check_version(*version)
-        if not fault or (row := sql.example(conn, suspended, version)) is None:
+    for suspended_for, version in groups:
+        fault = suspended_for or resolver.check_version(*version)
+        if not fault:
+            continue
+        row = sql.example(conn, suspended_for, version)
+        if row is None:  # the schedules have changed since they were grouped
             continue
         # If another program's live workers know the job, report the schedule only once it is overdue.
-        if suspended or version not in announced or now - (row.next_at or now) > OVERDUE:
-            count = sql.count(conn, suspended, version)
-            summary = f"can't run, because {reason(fault, row.job)}"
-            found.append(_problem(db, ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}."))
+        is_served_elsewhere = not suspended_for and version in announced
+        if is_served_elsewhere and now - (row.next_at or now) <= OVERDUE:
+            continue
+        count = sql.count(conn, suspended_for, version)
+        summary = f"can't run, because {reason(fault, row.job)}"
+        yield _problem(db, ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}.")
+
+
+def _late(conn: Connection, db: Database, resolver: Resolver, now: datetime) -> Iterator[Problem]:
+    """Report the schedules whose next run is overdue by more than `LATE`."""
     if late := sql.overdue(conn, now - LATE, resolver.by_name):
         count, row = late
         summary = f"{'is' if count == 1 else 'are up to'} {about(now - (row.next_at or now))} late"
         advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
-        found.append(_problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
-    aliases = {name for each in resolver.declared for name in each.names[1:]}
+        yield _problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice)
+
+
+def _paused(conn: Connection, db: Database, aliases: set[str]) -> Iterator[Problem]:
+    """Report the paused schedules. Somebody has paused them on purpose, so they need no attention."""
     if paused := sql.paused(conn, aliases):
         count, row = paused
         summary = f"{'is' if count == 1 else 'are'} paused"
         advice = "A paused schedule skips its runs. Resume it if the pause is no longer needed."
         problem = _problem(db, ProblemKind.PAUSED_SCHEDULE, row, count, summary, advice)
-        found.append(replace(problem, needs_attention=False))
-    return [*found, *_skipping(conn, db, aliases, now, max_wait)]
+        yield replace(problem, needs_attention=False)
 
 
 def _skipping(

@@ -204,7 +204,7 @@ def _explain_force(conn: Connection, id: int) -> Iterator[tuple[str, dict[str, o
     failed = [step.name for step in steps]
     for child in conn.scalars(_DEAD_CHILDREN, {"id": id, "failed": failed}).all():
         # With keys, a child can be older than its parent, and so form a cycle.
-        if any(_explain_force(conn, child)) if child > id else failures_to_force(conn, child)[0]:
+        if any(_explain_force(conn, child)) if child > id else failures_to_force(conn, child).steps:
             yield f"run `jobs explain {child}`, because a failure in that child may need --force", {"child": child}
             break
     if failed:
