@@ -46,24 +46,32 @@ class Control(control.Control):
             return None
         meant = maybe_list(destination)
         replies = [{each.node: answer(each)} for each in self._workers() if not meant or each.node in meant]
-        for each in replies if options.get("callback") else ():
-            options["callback"](each)
+        if callback := options.get("callback"):
+            for each in replies:
+                callback(each)
         return replies
 
     def _answer(self, command: str, arguments: dict[str, Any]) -> Callable[[WorkerInfo], object]:
-        revocations, terminate = self._revocations(), bool(arguments.get("terminate")) or command == "terminate"
-        given = arguments.get("signal") or "TERM"
-        signal = None if not terminate else given if isinstance(given, str) else int(given)
+        """Carry out a command once for all workers. Return a function that gives a worker's reply."""
+        revocations = self._revocations()
+        signal = _terminating_signal(command, arguments)
         match command:
-            case "ping":
-                return lambda _: {"ok": "pong"}
             case "revoke" | "terminate":
-                revocations.revoke(filter(None, maybe_list(arguments["task_id"]) or ()), signal=signal)
+                task_ids = maybe_list(arguments["task_id"]) or ()
+                revocations.revoke(filter(None, task_ids), signal=signal)
                 return lambda _: {"ok": f"tasks {arguments['task_id']} flagged as revoked"}
             case "revoke_by_stamped_headers":
                 revocations.revoke_stamps(arguments["headers"], signal=signal)
-                rest = "" if terminate else ", but not terminated"
+                rest = ", but not terminated" if signal is None else ""
                 return lambda _: {"ok": f"headers {arguments['headers']} flagged as revoked{rest}"}
+            case _:
+                return self._inspection(command, revocations)
+
+    def _inspection(self, command: str, revocations: Revocations) -> Callable[[WorkerInfo], object]:
+        """Return a function that gives a worker's reply to a command that changes nothing."""
+        match command:
+            case "ping":
+                return lambda _: {"ok": "pong"}
             case "revoked":
                 return lambda _: [each.key for each in revocations.records(job=REMEMBER, state="pending")]
             case "active":
@@ -130,3 +138,13 @@ class Control(control.Control):
                     },
                     "worker_pid": None,
                 }
+
+
+def _terminating_signal(command: str, arguments: dict[str, Any]) -> str | int | None:
+    """Return the name or number of the signal for running tasks, or None if the command lets them finish."""
+    if not (arguments.get("terminate") or command == "terminate"):
+        return None
+    signal = arguments.get("signal") or "TERM"
+    if isinstance(signal, str):
+        return signal
+    return int(signal)  # it may be a member of `signal.Signals`

@@ -67,31 +67,30 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         **filter: Any,
     ) -> None:
         id, app = named(record, app)
-        if id is not None and (filter or limit is not None):
-            raise CommandError("Pass either an ID or filters, not both.")
-        if id is None and not filter and not runnable:
-            raise CommandError("Pass an ID or a filter, for example --job NAME.")
-
+        _check_selection(id, filter, limit, runnable=runnable)
         with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
-            if scope.has_several and id is not None:
-                raise CommandError(NEEDS_SCHEMA)
-            if scope.has_several and yes and not (all_schemas or dry_run):
-                raise CommandError(f"There are {len(scope.databases):,} schemas. With --yes, {CHOOSE}.")
+            _check_scope(scope, id, yes=yes, all_schemas=all_schemas, dry_run=dry_run)
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
-            if runnable or restart:
+            if runnable or restart:  # only `replay` takes these
                 method = partial(method, runnable=runnable, restart=restart)
             run = partial(method, id, by=by, detached=True, force=force, **filter)
-            if id is not None and verb == "cancel":
+
+            by_filter = id is None
+            if not by_filter and verb == "cancel":  # this returns the job's new state, and no counts
                 _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
                 _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
                 return
-            if id is None and not force and (restart or verb in {"purge", "cancel"}):
+
+            can_drop_compensations = restart or verb in {"purge", "cancel"}
+            if by_filter and can_drop_compensations and not force:
                 _note_protected(scope, partial(run, dry_run=True))
-            if id is None and not yes and not dry_run:
+            if dry_run:
+                results = _in_each(scope, partial(run, dry_run=True), limit, done=None)
+            elif by_filter and not yes:
                 results = _after_asking(scope, run, limit, verb, done)
             else:
-                results = _in_each(scope, partial(run, dry_run=dry_run), limit, None if dry_run else done)
-            if id is None and not any(each.count for each in results.values()):
+                results = _in_each(scope, partial(run, dry_run=False), limit, done)
+            if by_filter and not any(each.count for each in results.values()):  # the job's name may be misspelt
                 note_unknown(loaded_app, filter.get("job"))
             _print_result(scope, results, done, dry_run=dry_run, json=json)
 
@@ -209,6 +208,24 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
             "newsroom.main:app."
         )
     return number, second
+
+
+def _check_selection(id: int | None, filter: Mapping[str, Any], limit: int | None, *, runnable: bool) -> None:
+    """Check that the jobs are selected either by an ID or by filters. Raises CommandError."""
+    if id is not None and (filter or limit is not None):
+        raise CommandError("Pass either an ID or filters, not both.")
+    if id is None and not filter and not runnable:
+        raise CommandError("Pass an ID or a filter, for example --job NAME.")
+
+
+def _check_scope(scope: Scope, id: int | None, *, yes: bool, all_schemas: bool, dry_run: bool) -> None:
+    """Check that a change doesn't reach several schemas by accident. Raises CommandError."""
+    if not scope.has_several:
+        return
+    if id is not None:  # an id means nothing without its schema
+        raise CommandError(NEEDS_SCHEMA)
+    if yes and not (all_schemas or dry_run):  # no question would show which schemas are changed
+        raise CommandError(f"There are {len(scope.databases):,} schemas. With --yes, {CHOOSE}.")
 
 
 def _in_each(

@@ -91,7 +91,6 @@ def migrate(
       rowlock migrate newsroom.main:app --new-id
       rowlock migrate newsroom.main:app --sql
     """
-    from rowlock.admin.deploy import deployment_problems
     from rowlock.admin.schema_failures import SchemaFailures
     from rowlock.store.connections.registry import pick
     from rowlock.store.driver_errors import where
@@ -100,7 +99,7 @@ def migrate(
     _refuse_together(sql=sql, json=json)
     _refuse_together(database=database is not None, accept_schedules=accept_schedules)
     options = _Upgrade(allow_breaking=allow_breaking, lock_wait_s=_lock_wait_s(lock_wait))
-    done: dict[str, list[str]] = {}
+    results: dict[str, list[str]] = {}  # by database: its problems with --check, and otherwise what was created
     with closing(application(app)) as loaded_app, SchemaFailures() as failures:
         databases = loaded_app.databases if database is None else {database: pick(loaded_app.databases, database)}
         if (new_id or sql) and len(databases) > 1:
@@ -108,23 +107,44 @@ def migrate(
         if sql:
             typer.echo("\n\n".join(_script(*databases.values(), options=options)))
             return
+
         for name, db in databases.items():
-            with failures.of(db):
-                done[name], lines = _check(loaded_app, db) if check else _migrate(db, options, new_id=new_id)
-                for line in [] if json else lines:
-                    output.line(f"{name} ({where(db)}): {line}")
-        accepted = _accepted(loaded_app) if accept_schedules else []
-        for sentence in (
-            [] if check else [each for name in done for each in deployment_problems(loaded_app, databases[name])]
-        ):
-            output.note(f"warning: {sentence}")
-    if json:
-        document: dict[str, object] = {name: {"problems" if check else "made": each} for name, each in done.items()}
-        output.document(document | ({"accepted_schedules": accepted} if accept_schedules else {}))
-    elif accept_schedules:
-        output.line(f"accepted schedules: {', '.join(accepted) or 'none has changed'}")
-    if check and any(done.values()):
+            with failures.of(db):  # a failing tenant schema doesn't stop the others
+                if check:
+                    results[name], lines = _check(loaded_app, db)
+                else:
+                    results[name], lines = _migrate(db, options, new_id=new_id)
+                if not json:
+                    for line in lines:
+                        output.line(f"{name} ({where(db)}): {line}")
+        accepted = _accepted(loaded_app) if accept_schedules else None
+        if not check:  # a check has these among its problems
+            _warn_of_problems(loaded_app, [databases[name] for name in results])
+
+    _print_summary(results, accepted, check=check, json=json)
+    if check and any(results.values()):
         raise typer.Exit(1)
+
+
+def _warn_of_problems(loaded_app: App, migrated: list[Database]) -> None:
+    """Warn of what a migration doesn't repair, such as unknown jobs and changed schedules."""
+    from rowlock.admin.deploy import deployment_problems
+
+    problems = [problem for db in migrated for problem in deployment_problems(loaded_app, db)]
+    for problem in problems:
+        output.note(f"warning: {problem}")
+
+
+def _print_summary(results: dict[str, list[str]], accepted: list[str] | None, *, check: bool, json: bool) -> None:
+    """Print the JSON document, or else the accepted schedules. `accepted` is None without --accept-schedules."""
+    if json:
+        key = "problems" if check else "made"
+        document: dict[str, object] = {name: {key: result} for name, result in results.items()}
+        if accepted is not None:
+            document["accepted_schedules"] = accepted
+        output.document(document)
+    elif accepted is not None:
+        output.line(f"accepted schedules: {', '.join(accepted) or 'none has changed'}")
 
 
 def _lock_wait_s(given: str | None) -> float | None:

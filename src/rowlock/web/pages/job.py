@@ -17,12 +17,12 @@ from rowlock.features.debounce.successors import arguments_after
 from rowlock.features.steps.codecs import signal_type
 from rowlock.features.steps.inspection import MAX_SIGNALS, JobSteps, of_job
 from rowlock.features.steps.operations import Steps
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.steps import declared_signals
 from rowlock.model.validation import with_stop
 from rowlock.store.admin import audit
 from rowlock.store.admin.counts import MAX_ROWS
-from rowlock.store.admin.explain import Reason
+from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.feature import needed
@@ -97,6 +97,46 @@ def _signal_types() -> dict[str, str]:
     return {name: " or ".join(sorted(types[name])) for name in sorted(types)}
 
 
+def _reveal_values(page: PageContext, id: int, why: Explanation) -> dict[str, str]:
+    """Return a job's arguments and result by their headings. They can be private, so the view is audited."""
+    if not page.access.payloads:
+        raise HTTPException(
+            403, f"{page.access.name} may not see arguments and results. Ask an administrator for access."
+        )
+    page.db.run(audit.note, audit.Action.VIEW, detail={"id": id}, by=checked_by(page.by))
+    records = page.views.jobs
+    values = {"Arguments": readable(records.payload(id, database=page.database))}
+    if (result := records.result(id, database=page.database)) is not None:
+        values["Result"] = readable(result)
+    if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
+        values["Arguments of its successor"] = readable(newer)
+    return values
+
+
+def _cannot_run(why: Explanation) -> bool:
+    """Return whether the job is blocked, and this program can't run it either."""
+    return why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
+
+
+def _actions(record: JobRecord, phase: State | Phase | Ending, why: Explanation, *, is_needed: bool) -> list[str]:
+    """Return the actions to offer, the most useful first. `is_needed` says that a saga needs this job."""
+    if _cannot_run(why):  # a replay would only block the job again, so it comes last
+        actions = allowed(["compensate", "purge", "replay"], record)
+    else:
+        actions = actions_for(record.state, phase, record)
+    if "failed_steps" in why.facts:
+        actions.insert(1, "replay_forced")
+
+    hidden: set[str] = set()
+    if is_needed:  # these would need `force`
+        hidden |= {"cancel", "compensate", "purge"}
+    if record.continued_at is not None:  # a rerun would skip the work of its earlier runs
+        hidden.add("rerun")
+    if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
+        hidden.add("run_now")  # the job would only wait again
+    return [each for each in actions if each not in hidden]
+
+
 def job(page: PageContext, refusal: str | None = None) -> Response:
     """Show one record: what happened, what happens next, and its attempts. `refusal` is the signal form's error."""
     id, records = int(page.path["id"]), page.views.jobs
@@ -105,37 +145,16 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
     why = records.explain(id, error_text=page.access.payloads, database=page.database)
     summary, details = explained(visible_explanation(page.access, why), record)
     attempts = records.attempts(id, limit=MAX_ROWS + 1, database=page.database)
-    stored: dict[str, str] = {}
-    if page.param("show") and not page.access.payloads:
-        raise HTTPException(
-            403, f"{page.access.name} may not see arguments and results. Ask an administrator for access."
-        )
-    if page.param("show"):
-        page.db.run(audit.note, audit.Action.VIEW, detail={"id": id}, by=checked_by(page.by))
-        stored["Arguments"] = readable(records.payload(id, database=page.database))
-        if (result := records.result(id, database=page.database)) is not None:
-            stored["Result"] = readable(result)
-        if "successor" in why.facts and (newer := page.db.run(arguments_after, id)) is not None:
-            stored["Arguments of its successor"] = readable(newer)
+    stored = _reveal_values(page, id, why) if page.param("show") else {}
     saved = page.db.run(of_job, id, values=bool(stored), limit=MAX_ROWS + 1)
     now = page.db.run(database_now)
     phase = phase_of(record, now)
-    # Replaying a job that this program can't run would only block it again.
-    cannot_run = why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
-    actions = actions_for(record.state, phase, record)
-    if cannot_run:
-        actions = allowed(["compensate", "purge", "replay"], record)
-    if "failed_steps" in why.facts:
-        actions.insert(1, "replay_forced")
-    if saved.parents and page.db.run(needed, [id]):
-        actions = [each for each in actions if each not in {"cancel", "compensate", "purge"}]
-    if record.continued_at is not None:
-        actions = [each for each in actions if each != "rerun"]
-    if why.reason is Reason.IN_STEP and ("signal" in why.facts or why.facts.get("unfinished")):
-        actions = [each for each in actions if each != "run_now"]  # the job would only wait again
+    # Only a job with a parent can be a saga's compensation, so the others need no query.
+    is_needed = bool(saved.parents and page.db.run(needed, [id]))
+
     can_resume = record.state is not State.SUCCEEDED and record.compensation in REPLAY.compensation
     can_signal = page.access.act and can_resume and (saved.steps or saved.unfinished)
-    types = _signal_types() if can_signal or refusal else {}
+    types = _signal_types() if can_signal or refusal else {}  # a refused form is shown again, with its error
     return page.render(
         "job.html",
         400 if refusal else 200,
@@ -158,8 +177,8 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         headers=headers(record),
         task_id=task_id(found),
         batches=page.db.run(batch_store.of_record, id, MAX_ROWS + 1),
-        actions=actions,
-        cannot_run=cannot_run,
+        actions=_actions(record, phase, why, is_needed=is_needed),
+        cannot_run=_cannot_run(why),
         can_resume=can_resume,
         has_successor="successor" in why.facts,
     )
