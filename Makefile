@@ -2,7 +2,7 @@
 define HELP
 make demo      two workers, one of which is killed; INPUT=path names a folder of Markdown
 make test      the main tests, in under three minutes; FILES="…" runs all cases of these files; SUITE=list shows more
-make check     formatting, lint, types and layers
+make check     formatting, lint, branches, types and layers
 make fmt       formats the code
 make api       rewrites tests/unit/public_api.txt, after you change a signature, a setting, a command or a metric
 make docs      the documentation as a site, in site/
@@ -166,14 +166,18 @@ bench: $(STAMP)
 
 # --- checks: each is a target, so that `make --keep-going check` runs them all ---
 
-.PHONY: check-format check-lint check-types check-layers
-check: check-format check-lint check-types check-layers
+.PHONY: check-format check-lint check-branches check-types check-layers
+check: check-format check-lint check-branches check-types check-layers
 
 check-format: $(STAMP)
 	$(BIN)/ruff format --check .
 
 check-lint: $(STAMP)
 	$(BIN)/ruff check .
+
+# Unlike ruff, lizard also counts conditional expressions, `and` and `or`.
+check-branches: $(STAMP)
+	$(BIN)/lizard --languages python --CCN 20 --warnings_only src
 
 check-types: $(STAMP)
 	$(BIN)/pyright
