@@ -158,7 +158,9 @@ class TransactionalRun:
         If a batch handler returns one outcome per record, its work is committed whatever those outcomes are.
         """
         attempt, end = self._attempt, self._attempt.end
-        if end is None or not (isinstance(end, Returned) or (isinstance(end, Raised) and is_outcome(end.error))):
+        if not isinstance(end, (Returned, Raised)):
+            return []
+        if isinstance(end, Raised) and not is_outcome(end.error):  # a handler may also raise its outcome
             return []
         parts = zip(attempt.parts, attempt.ends(end), strict=True)
         settlements = [attempt.owner.settlement(part, own) for part, own in parts]

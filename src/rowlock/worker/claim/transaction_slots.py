@@ -172,14 +172,18 @@ class WriterClaimer:
         """Claim due records for at most `limit` slots."""
         await self._claimer.prepare()
         writer = self.writer
-        if (began := monotonic()) >= writer.goes_first_at and writer.take():
+        began = monotonic()
+        if began >= writer.goes_first_at and writer.take():
             started = await self._start_transactional()
             writer.went_first(monotonic() - began)
             if started:
                 return started
-        started, began = 0, monotonic()
+
+        started = 0
+        began = monotonic()
         if writer.others is not None and began >= writer.skip_others_until:
-            started = self._slots.start_claimed(*await self._claimer.take(writer.others, limit))
+            records, sent = await self._claimer.take(writer.others, limit)
+            started = self._slots.start_claimed(records, sent)
             if started:
                 writer.others_started()
             else:
