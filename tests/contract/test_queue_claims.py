@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Dead, Retry
-from rowlock.features.queue_tables.sql import candidates, due_index
+from rowlock.features.queue_tables.sql import candidates, due_index, fifo
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Raised, Returned
 from rowlock.store.protocols import Skip
@@ -186,8 +186,12 @@ def test_a_running_row_stays_held_when_its_key_changes(live: Live) -> None:
 
 
 @pytest.mark.rest
-def test_only_the_head_of_a_fifo_group_runs(live: Live, form: str) -> None:
+@pytest.mark.parametrize("fronts", [(1, 3, None), fifo.FRONTS], ids=["in steps", "at once"])
+def test_only_the_head_of_a_fifo_group_runs(
+    live: Live, form: str, fronts: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: Q9, C2
+    monkeypatch.setattr(fifo, "FRONTS", fronts)
     mail = Queue(live, form, "group", "priority", "run_at", "attempt")
     mail.add("a1", "a2", kind="a", priority=5)
     mail.add("b1", kind="b", priority=5, run_at=datetime.now(UTC) + AN_HOUR)
@@ -209,6 +213,21 @@ def test_only_the_head_of_a_fifo_group_runs(live: Live, form: str) -> None:
         assert set(other.end(mine, Returned(Retry(AN_HOUR)))) == {SettleResult.SETTLED}
         assert other.take(9) == []  # they wait for their next try, and their groups with them
     assert sorted(mail.bodies()) == ["a0", "a2", "b1", "b2", "c2", "c3"]
+
+
+def test_a_poll_finds_nothing_due_in_blocked_fifo_groups(live: Live) -> None:
+    # contract: Q9
+    mail = Queue(live, "lease", "group", "priority", "run_at")
+    mail.add("running", "behind", kind="a", priority=5)
+    mail.add("delayed", kind="b", priority=5, run_at=datetime.now(UTC) + AN_HOUR)
+    mail.add("behind", kind="b", priority=5)
+    with Hand(mail, fifo=True) as hand:
+        running = hand.take(9)
+        assert bodies(running) == ["running"]
+        mail.add("ahead", kind="a", priority=0)
+        assert not hand.look()
+        hand.end(running)
+        assert hand.look()
 
 
 @pytest.mark.rest

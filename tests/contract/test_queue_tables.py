@@ -294,6 +294,28 @@ async def test_a_fifo_keeps_its_order_over_two_workers(
     assert seen == {"a": list(range(1, 9)), "b": list(range(1, 9)), "c": [1, 2]}
 
 
+@pytest.mark.rest
+async def test_a_long_fifo_group_behind_a_delayed_row_holds_up_no_other(live: Live, form: str) -> None:
+    # contract: Q9
+    mail = Queue(live, form, "group", "run_at")
+    mail.execute("CREATE INDEX mail_group ON mail (kind, id)")
+    mail.fill(50_000, groups=1)
+    mail.update(mail.table.c.id == 1, run_at=datetime.now(UTC) + timedelta(hours=1))
+    others = [f"customer {n:02}" for n in range(20)]
+    for customer in others:
+        mail.add(customer, kind=customer)
+    mail.execute("ANALYZE TABLE mail" if live.database.dialect in {"mariadb", "mysql"} else "ANALYZE mail")
+    done: list[str] = []
+
+    @mail.subscribe(fifo=True)
+    async def send(body: str) -> None:
+        done.append(body)
+
+    async with live.worker():
+        await wait_until_async(lambda: len(done) >= len(others))
+    assert sorted(done) == others
+
+
 @pytest.mark.databases("postgresql", reason="Q6: others have no column that refuses a given value")
 async def test_a_dead_letter_that_can_take_no_row_stops_the_start(live: Live) -> None:
     # contract: Q3, Q6

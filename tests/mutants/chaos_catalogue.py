@@ -233,6 +233,11 @@ BUGS: list[Mutant] = [
             "        earlier = sa.and_(earlier, passed(db, other.c[run_at.key]))\n"
             "    yield ~sa.exists().where(*same, earlier)\n",
         ),
+        Change(
+            f"{FEATURES}/queue_tables/sql/fifo.py",
+            "is_wanted).where(*queue.open, *groups)",
+            "is_wanted).where(*queue.ready(db), *groups)",
+        ),
     ),
     bug(
         "transactional: Retry and Snooze commit the handler's writes",

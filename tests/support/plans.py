@@ -27,6 +27,8 @@ class Read:
     answer: Any = None
     rows: int = 0
     pages: int = 0
+    compared: int = 0
+    """The pairs of rows that PostgreSQL's joins have compared in vain. It may have read each row only once."""
     complaints: list[str] = field(default_factory=list)
     plans: list[str] = field(default_factory=list)
 
@@ -74,6 +76,7 @@ def _postgresql(conn: sa.Connection, act: Callable[[], Any]) -> Read:
 
 WATCHED = frozenset(
     {
+        "mail",  # of `support.queue_tables`
         "rowlock_job",
         "rowlock_version_set",
         "rowlock_cancel",
@@ -89,6 +92,7 @@ def _of_node(node: dict[str, Any], read: Read, *, top: bool = True) -> None:
     kind = node["Node Type"]
     if top:  # a node's pages include those of the nodes below it
         read.pages += node.get("Shared Hit Blocks", 0) + node.get("Shared Read Blocks", 0)
+    read.compared += int(node.get("Rows Removed by Join Filter", 0) * node["Actual Loops"])
     if node.get("Relation Name") in WATCHED and "Scan" in kind:
         gone = node.get("Rows Removed by Filter", 0) + node.get("Rows Removed by Index Recheck", 0)
         read.rows += int((node["Actual Rows"] + gone) * node["Actual Loops"])

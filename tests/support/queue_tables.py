@@ -13,6 +13,7 @@ async with live.worker():
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self
 
 import pytest
@@ -147,6 +148,23 @@ class Queue:
                 connection.execute(own.insert(), there)
         return [row["id"] for row in rows]
 
+    def fill(self, count: int, *, groups: int, **columns: Any) -> None:
+        """Insert rows with the ids 1 to `count`, at most 100,000. The groups "0", "1" and so on get them in turn."""
+        digits = " UNION ALL ".join(f"SELECT {n} AS n" for n in range(10))
+        places = range(len(str(count - 1)))
+        total = " + ".join(f"{10**place} * d{place}.n" for place in places)
+        crossed = ", ".join(f"({digits}) d{place}" for place in places)
+        number = sa.text(f"SELECT {total} AS n FROM {crossed}").columns(n=sa.Integer).subquery().c.n
+        values = {"id": number + 1, "kind": sa.cast(number % groups, sa.String(9)), "body": sa.literal("")}
+        values |= {name: sa.literal(value, self.table.c[name].type) for name, value in columns.items()}
+        rows = sa.select(*values.values()).where(number < count).order_by(number)
+        with self.live.store.engine().connect() as connection:
+            connection.execute(self.table.insert().from_select(list(values), rows))
+
+    def update(self, where: sa.ColumnElement[bool], **columns: Any) -> None:
+        with self.live.store.engine().connect() as connection:
+            connection.execute(self.table.update().where(where).values(columns))
+
     def execute(self, statement: str, **values: Any) -> None:
         with self.live.store.engine().connect() as connection:
             connection.execute(sa.text(statement), values)
@@ -240,6 +258,16 @@ class Hand:
         records = take(limit, past)
         self._tokens |= {record.token for record in records}
         return records
+
+    def connection(self) -> AbstractContextManager[sa.Connection]:
+        """Return a connection for `take_on`. In the lock forms, it is the one that holds the rows."""
+        return nullcontext(self._held.sync) if self._held else self.db.engine().connect()
+
+    def take_on(self, conn: sa.Connection, limit: int) -> list[Claimed]:
+        """Claim on a connection that the test watches."""
+        if self._held:
+            return self.take(limit)
+        return self.form.claim(conn, self.db, limit, self.table_queue.to_skip(self._tokens))
 
     def end(self, records: Sequence[Claimed], *ends: End) -> list[SettleResult]:
         """Settle the rows, with one outcome for all or one for each."""

@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import islice
 from time import monotonic
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy import ColumnElement
+from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DataError, DBAPIError
+from sqlalchemy.types import NullType
 
+from rowlock.features.queue_tables.sql import fifo
+from rowlock.features.queue_tables.sql.compiled import literal
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import Span
-from rowlock.features.queue_tables.sql.fifo import first_of_group
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.suspects import Suspicion
@@ -39,6 +42,10 @@ class Candidate(NamedTuple):
     mutex_keys: tuple[Values | None, ...]
 
 
+Search = Callable[[int], list[Candidate]]
+"""A function that reads up to this many candidates that the claim hasn't seen yet."""
+
+
 class Unreadable(NamedTuple):
     """A row with a value that its column's type can't read. Only this row fails."""
 
@@ -52,12 +59,18 @@ class Unreadable(NamedTuple):
 
 
 def peek(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip | None = None) -> Peek:
-    """Return whether any record is due that isn't in `skip`, with one read and without a lock."""
-    others = [] if skip is None else list(_not_skipped(db, queue, skip))
-    spans = queue.due_index.due(conn, db, [*due(db, queue), *others])
+    """Return whether any record is due that isn't in `skip`, without a lock.
+
+    That takes one read. In a FIFO that has due rows, it then searches for one that is the head of its group.
+    """
+    skip = Skip() if skip is None else skip
+    conditions = [*queue.due(db), *_not_skipped(db, queue, skip)]
+    spans = queue.due_index.due(conn, db, conditions)
     if spans is not None:
         return Peek(due=bool(spans), wait=None)
-    found = conn.execute(sa.select(queue.stored_id).where(*due(db, queue), *others).limit(_literal(1))).first()
+    found = conn.execute(sa.select(queue.stored_id).where(*conditions).limit(literal(1))).first()
+    if found is not None and queue.fifo:
+        found = next(candidates(conn, db, queue, skip, more=1), None)
     return Peek(due=found is not None, wait=None)
 
 
@@ -101,7 +114,7 @@ def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip
     def make() -> Any:
         others = [*([queue.id.not_in(places(named))] if named else []), *_skip_suspects(queue, skip)]
         statement = sa.select(*queue.columns).where(*due(db, queue), *others).order_by(*queue.order)
-        return statement.limit(_literal(limit)).with_for_update(skip_locked=True)
+        return statement.limit(literal(limit)).with_for_update(skip_locked=True)
 
     compiled = queue.statements.get(conn, ("claim", limit, len(named), skip.suspects.max_suspicion), make)
     if compiled is None:
@@ -131,7 +144,7 @@ def lock_exhausted(conn: Connection, db: SqlContext, queue: TableQueue, limit: i
         return _lock(conn, db, queue, [only], conditions)
     waiting = queue.delays.ids()
     there = [_id_not_in(queue, list(waiting))] if waiting else []
-    ids = read_ids(conn, queue, sa.select(queue.id).where(*conditions, *there).limit(_literal(limit)))
+    ids = read_ids(conn, queue, sa.select(queue.id).where(*conditions, *there).limit(literal(limit)))
     return _lock(conn, db, queue, ids, conditions) if ids else []
 
 
@@ -151,8 +164,8 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
     Stop once a check finds the next row no longer due. Otherwise a claim could trail a faster worker until its timeout.
     """
     seen, check_at = skip.copy(len(queue.mutex_keys)), None
-    for span in queue.due_index.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
-        for candidate in _of_span(conn, db, queue, seen, span, more=more):
+    for search in _searches(conn, db, queue, seen):
+        for candidate in _unseen(search, seen, more=more):
             if check_at is None:  # the time of the first read doesn't count, or a slow one could end every claim
                 check_at = monotonic() + OVERTAKEN_CHECK_S
             elif monotonic() >= check_at:
@@ -163,20 +176,58 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
             yield candidate
 
 
-def _of_span(
-    conn: Connection, db: SqlContext, queue: TableQueue, seen: Skip, span: Span, *, more: int
-) -> Iterator[Candidate]:
+def _searches(conn: Connection, db: SqlContext, queue: TableQueue, seen: Skip) -> Iterator[Search]:
+    """Yield the searches that together find all due rows, in claim order."""
+    if not queue.fifo:
+        for span in queue.due_index.for_claim(conn, db, [*queue.due(db), *_not_skipped(db, queue, seen)]):
+            yield partial(_read_span, conn, db, queue, seen, span)
+        return
+    for front in fifo.FRONTS:
+        # A group that is running or already has a candidate needs no sorting, however long it is.
+        groups = _without_keys(db, queue.mutex_keys[-1], seen.mutex_keys[-1])
+        yield partial(_read_heads, conn, db, queue, seen, groups, front)
+        if front is not None and not fifo.has_rows_behind(conn, queue, groups, front):
+            return
+
+
+def _read_span(
+    conn: Connection, db: SqlContext, queue: TableQueue, seen: Skip, span: Span, size: int
+) -> list[Candidate]:
+    statement = (
+        select_candidates(queue)
+        .where(*queue.due(db), *_not_skipped(db, queue, seen), *span.where)
+        .order_by(*span.order)
+        .limit(literal(size))
+    )
+    began = monotonic()
+    found = read_candidates(conn, queue, table_dialect(db).by_index(statement, queue.table, span.by))
+    queue.due_index.took(monotonic() - began)
+    return found
+
+
+def _read_heads(
+    conn: Connection,
+    db: SqlContext,
+    queue: TableQueue,
+    seen: Skip,
+    groups: Sequence[ColumnElement[bool]],
+    front: int | None,
+    size: int,
+) -> list[Candidate]:
+    heads = fifo.heads(db, queue, [*queue.due(db), *_not_skipped(db, queue, seen)], groups=groups, front=front)
+    ids = fifo.first_ids(conn, db, queue, heads, size)
+    if not ids:
+        return []
+    # The keys get a statement of their own, which `read_candidates` can repeat row by row if one is unreadable.
+    is_head = queue.stored_id.in_(sa.bindparam(None, _padded(ids), type_=NullType(), expanding=True))
+    return read_candidates(conn, queue, select_candidates(queue).where(is_head).order_by(*queue.order))
+
+
+def _unseen(search: Search, seen: Skip, *, more: int) -> Iterator[Candidate]:
+    """Yield a search's candidates whose keys aren't in `seen`, and add them to it. Each read asks for twice as many."""
     size = more + min(more, 32)
     while size <= MAX_CANDIDATES:
-        statement = (
-            select_candidates(queue)
-            .where(*due(db, queue), *_not_skipped(db, queue, seen), *span.where)
-            .order_by(*span.order)
-            .limit(_literal(size))
-        )
-        began = monotonic()
-        found = read_candidates(conn, queue, table_dialect(db).by_index(statement, queue.table, span.by))
-        queue.due_index.took(monotonic() - began)
+        found = search(size)
         for id_, values in found:
             seen.ids.add(id_)
             if any(value in there for value, there in zip(values, seen.mutex_keys, strict=True) if value is not None):
@@ -205,26 +256,30 @@ def read_candidates(conn: Connection, queue: TableQueue, statement: sa.Select[An
 
 
 def due(db: SqlContext, queue: TableQueue) -> list[ColumnElement[bool]]:
-    """Return the conditions for rows that can be claimed."""
-    return [*queue.due(db), *(first_of_group(db, queue) if queue.fifo else ())]
+    """Return the conditions for rows that can be claimed. In a FIFO, use them only for rows that are selected by id."""
+    return [*queue.due(db), *(fifo.first_of_group(db, queue) if queue.fifo else ())]
 
 
 def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
     yield from _skip_suspects(queue, skip)
-    exactly = table_dialect(db).exactly  # compare case-sensitively: "a" and "A" are different keys (C6)
     if skip.ids:
         yield _id_not_in(queue, list(skip.ids))
     for mutex_key, values in zip(queue.mutex_keys, skip.mutex_keys, strict=False):
-        if not values:
-            continue
-        nothing = [column.is_(None) for column in mutex_key if column.nullable]
-        if len(mutex_key) == 1:
-            yield sa.or_(*nothing, _not_in(exactly(mutex_key[0]), [value[0] for value in values]))
-        elif not mutex_key:  # all rows share one key
-            yield sa.false()
-        else:
-            held = (sa.and_(*(exactly(c) == v for c, v in zip(mutex_key, value, strict=True))) for value in values)
-            yield sa.or_(*nothing, sa.not_(sa.or_(*held)))
+        yield from _without_keys(db, mutex_key, values)
+
+
+def _without_keys(db: SqlContext, mutex_key: Sequence[Column[Any]], values: set[Values]) -> list[ColumnElement[bool]]:
+    """Return the conditions for rows that have none of these values in the columns of `mutex_key`."""
+    if not values:
+        return []
+    if not mutex_key:  # all rows share one key
+        return [sa.false()]
+    exactly = table_dialect(db).exactly  # compare case-sensitively: "a" and "A" are different keys (C6)
+    nothing = [column.is_(None) for column in mutex_key if column.nullable]
+    if len(mutex_key) == 1:
+        return [sa.or_(*nothing, _not_in(exactly(mutex_key[0]), [value[0] for value in values]))]
+    held = (sa.and_(*(exactly(c) == v for c, v in zip(mutex_key, value, strict=True))) for value in values)
+    return [sa.or_(*nothing, sa.not_(sa.or_(*held)))]
 
 
 def _id_not_in(queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
@@ -241,7 +296,7 @@ def _not_in(column: ColumnElement[Any], values: Sequence[Any]) -> ColumnElement[
 def _skip_suspects(queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
     if queue.suspicion is not None:
         yield from (
-            queue.suspicion != _literal(level.value) for level in Suspicion if level > skip.suspects.max_suspicion
+            queue.suspicion != literal(level.value) for level in Suspicion if level > skip.suspects.max_suspicion
         )
 
 
@@ -292,11 +347,6 @@ def _padded(ids: Sequence[Any]) -> list[Any]:
     while len(filled) & (len(filled) - 1):
         filled.append(filled[-1])
     return filled
-
-
-def _literal(limit: int) -> ColumnElement[int]:
-    # With a parameter as LIMIT, the database would plan each claim again.
-    return sa.literal_column(str(int(limit)), sa.Integer())
 
 
 def read(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list[Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+import sqlalchemy as sa
 from sqlalchemy.engine import Connection, CursorResult
 
 
@@ -39,6 +40,11 @@ class Statements:
         if key not in self._made:
             self._made[key] = _compile(conn, make(), schemas)
         return self._made[key]
+
+
+def literal(number: int) -> sa.ColumnElement[int]:
+    """Return a number as SQL text. With a parameter as LIMIT, the database would plan each claim again."""
+    return sa.literal_column(str(int(number)), sa.Integer())
 
 
 def _compile(conn: Connection, statement: Any, schemas: Mapping[str | None, str | None]) -> CompiledStatement | None:

@@ -13,7 +13,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.features.queue_tables.sql.fifo import first_of_group
+from rowlock.features.queue_tables.sql import fifo
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.features.queue_tables.sql.time_precision import aware, passed
 from rowlock.model.settlement import State
@@ -59,11 +59,12 @@ def held_groups(subscription: Subscription[Any], conn: Connection, db: SqlContex
     if group is None or run_at is None:
         return []
     future = _future(db, run_at)
-    heads = sa.select(group, queue.id, run_at).where(*queue.open, future, *first_of_group(db, queue))
+    heads = fifo.heads(db, queue, [future, ~_future(db, queue.column("lease"))]).c
+    delayed = sa.select(heads[group.key], heads[queue.id.key], heads[run_at.key]).order_by(heads[run_at.key].desc())
     behind = sa.select(group, sa.func.count(), sa.func.min(run_at)).where(*queue.open, ~future).group_by(group)
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
-            first = fetch(conn, heads.order_by(run_at.desc()).limit(MAX_GROUPS))
+            first = fetch(conn, delayed.limit(MAX_GROUPS))
             due = fetch(conn, behind.where(group.in_([row[0] for row in first]))) if first else []
     except DBAPIError as error:  # `count_rows` reports an unreadable table
         if error.connection_invalidated:

@@ -1,19 +1,101 @@
-"""The order of a FIFO: only the first row of a group can be claimed, and it blocks the others until it is finished."""
+"""The order of a FIFO: only the first row of a group can be claimed, and it blocks the others until it is finished.
+
+That row is the group's head. `heads` searches for heads, and `first_of_group` checks one row before it is claimed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Any, cast
 
 import sqlalchemy as sa
-from sqlalchemy import ColumnElement
+from sqlalchemy import Column, ColumnElement
+from sqlalchemy.engine import Connection
+from sqlalchemy.types import NullType
 
+from rowlock.features.queue_tables.sql.compiled import literal
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import passed
 from rowlock.store.sql_context import SqlContext
 
+FRONTS = (100, 1_000, 10_000, None)
+"""How many open rows each step of a search reads, in claim order. None means all.
+
+A row's predecessors come before it in that order. So the first rows are enough to find the first heads, and a claim
+only reads a whole backlog if its front has too few of them.
+"""
+
+
+def heads(
+    db: SqlContext,
+    queue: TableQueue,
+    wanted: Sequence[ColumnElement[bool]],
+    *,
+    groups: Sequence[ColumnElement[bool]] = (),
+    front: int | None = None,
+) -> sa.Subquery:
+    """Return the heads that meet the conditions `wanted`, with the table's id, group, priority and run_at columns.
+
+    The conditions `groups` leave out whole groups. `front` limits the search to the first open rows.
+
+    This reads each row once, and has no join. With a join or a subquery for each row, a database that lacks an index
+    or current statistics compares every row with every other.
+    """
+    group, lease = queue.column("group"), queue.column("lease")
+    assert group is not None
+    roles = ("id", "group", "priority", "run_at")
+    columns = [column for role in roles if (column := queue.column(role)) is not None]
+    is_wanted = _as_number(sa.and_(*wanted)).label("rl_is_wanted")
+    open_rows = sa.select(*columns, is_wanted).where(*queue.open, *groups)
+    if lease is not None:
+        open_rows = open_rows.add_columns(_as_number(~passed(db, lease)).label("rl_is_running"))
+    if front is not None:
+        open_rows = open_rows.order_by(*queue.order).limit(literal(front))
+    rows = open_rows.subquery("rl_open")
+
+    order = _claim_order(db, queue, rows)
+    if lease is not None:  # a running row stays the head, even if another is inserted ahead of it
+        order.insert(0, rows.c.rl_is_running.desc())
+    place = sa.func.row_number().over(partition_by=rows.c[group.key], order_by=order)
+    placed = sa.select(rows, place.label("rl_place")).subquery("rl_placed")
+
+    is_head = sa.or_(placed.c.rl_place == literal(1), placed.c[group.key].is_(None))  # NULL is no group
+    return sa.select(placed).where(is_head, placed.c.rl_is_wanted == literal(1)).subquery("rl_head")
+
+
+def first_ids(conn: Connection, db: SqlContext, queue: TableQueue, found: sa.Subquery, limit: int) -> list[Any]:
+    """Return the `stored_id` of the first rows of `found`, which is a result of `heads`."""
+    stored_id = sa.type_coerce(found.c[queue.id.key], NullType())
+    statement = sa.select(stored_id).order_by(*_claim_order(db, queue, found)).limit(literal(limit))
+    return list(conn.scalars(statement))
+
+
+def has_rows_behind(conn: Connection, queue: TableQueue, groups: Sequence[ColumnElement[bool]], front: int) -> bool:
+    """Return whether these groups have more open rows than `front`."""
+    rows = sa.select(queue.stored_id).where(*queue.open, *groups)
+    return conn.execute(rows.limit(literal(1)).offset(literal(front))).first() is not None
+
+
+def _claim_order(db: SqlContext, queue: TableQueue, rows: sa.Subquery) -> list[ColumnElement[Any]]:
+    """Return `queue.order` for the columns of a subquery."""
+    by_id = rows.c[queue.id.key].asc()
+    priority = queue.column("priority")
+    if priority is None:
+        return [by_id]
+    return [table_dialect(db).nulls_first(cast("Column[Any]", rows.c[priority.key])), by_id]
+
+
+def _as_number(condition: ColumnElement[bool]) -> ColumnElement[int]:
+    """Return 1 if the condition is true, and 0 if it is false or NULL."""
+    return sa.case((condition, literal(1)), else_=literal(0))
+
 
 def first_of_group(db: SqlContext, queue: TableQueue) -> Iterator[ColumnElement[bool]]:
-    """Yield the conditions for the first open row of each group, if no other row of its group is running."""
+    """Yield the conditions that a row is the first open one of its group, and that no other is running.
+
+    Use them only for rows that are selected by id. For each row, they can read the whole table.
+    """
     group, priority = queue.column("group"), queue.column("priority")
     assert group is not None
     other = queue.table.alias("rl_other")
