@@ -64,49 +64,67 @@ class DueIndex:
         self._skip_other_formats_until = float("-inf")
         """The monotonic time until which polls skip timestamps in non-standard formats, after a slow scan."""
         self._probed = 0
+        """The number of subqueries in the last poll."""
 
     def due(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
         """Return the index ranges that contain due rows, in claim order. Return None without a suitable index."""
-        priority, run_at = self._priority, self._run_at
-        if run_at is None:
+        if self._run_at is None:
             return None
         if self._order is None:
             self._order, self._index = self._find_index(conn, db)
-        if not self._order:
+        order = self._order
+        if not order:
             return None
-        order, to_priority = self._order, self._order[:-2]
-        parts = self._due_ranges(db, run_at)
+        due_ranges = self._due_ranges(db, self._run_at)
         while True:
-            levels: list[tuple[ColumnElement[bool], ...]] = [()]
-            if priority is not None:
-                levels = [(priority == level,) for level in self._levels]
-                if priority.nullable:
-                    levels.insert(0, (priority.is_(None),))
-            spans = [Span((*level, part), order, self._index) for level in levels for part in parts]
+            known_levels = self._levels
+            spans = [Span((*level, due), order, self._index) for level in self._level_ranges() for due in due_ranges]
             # Any due row is enough, but without ORDER BY the database may scan the whole table to find one.
-            probed = [
+            row_probes = [
                 self._first(db, sa.literal_column("1"), *conditions, *span.where, order=order[:-1]) for span in spans
             ]
-            if priority is not None:
-                probed.append(self._first(db, priority, *self._open, priority.is_not(None), order=to_priority))
-                probed += [
-                    self._first(db, priority, *self._open, priority > level, order=to_priority)
-                    for level in self._levels
-                ]
-            began = monotonic()
-            row = conn.execute(sa.select(*(each.label(f"rl_{n}") for n, each in enumerate(probed)))).one()
-            took, before, self._probed = monotonic() - began, self._probed, len(probed)
-            if took > SLOW_S and before == len(probed):  # the first run is mostly SQLAlchemy compile time
-                self._skip_other_formats_until = monotonic() + 50 * took
-            there = tuple(sorted({level for level in row[len(spans) :] if level is not None}))
-            known, self._levels = set(self._levels), there
-            if len(there) > MAX_LEVELS:
-                self._levels, self._order = (), ()
+            answers = self._probe(conn, [*row_probes, *self._level_probes(db, order)])
+            due_rows, levels = answers[: len(spans)], answers[len(spans) :]
+
+            self._levels = tuple(sorted(set(levels) - {None}))
+            if len(self._levels) > MAX_LEVELS:
+                self._levels, self._order = (), ()  # from now on, act as if there were no index
                 return None
-            if known.issuperset(there):
-                found = [span for span, one in zip(spans, row[: len(spans)], strict=True) if one is not None]
-                self._seen = monotonic(), found
-                return found
+            if not set(self._levels).issubset(known_levels):
+                continue  # no span has covered the new priority, and more priorities may follow it
+            found = [span for span, row in zip(spans, due_rows, strict=True) if row is not None]
+            self._seen = monotonic(), found
+            return found
+
+    def _level_ranges(self) -> list[tuple[ColumnElement[bool], ...]]:
+        """Return the conditions for each known priority, in claim order. A table without priorities is one range."""
+        priority = self._priority
+        if priority is None:
+            return [()]
+        ranges: list[tuple[ColumnElement[bool], ...]] = [(priority == level,) for level in self._levels]
+        if priority.nullable:
+            ranges.insert(0, (priority.is_(None),))
+        return ranges
+
+    def _level_probes(self, db: SqlContext, order: Sequence[ColumnElement[Any]]) -> list[ColumnElement[Any]]:
+        """Return subqueries for the smallest priority of the open rows, and for the next one after each known one."""
+        priority = self._priority
+        if priority is None:
+            return []
+        up_to_priority = order[:-2]  # without `run_at` and the id
+        starts = [priority.is_not(None), *(priority > level for level in self._levels)]
+        return [self._first(db, priority, *self._open, start, order=up_to_priority) for start in starts]
+
+    def _probe(self, conn: Connection, probes: Sequence[ColumnElement[Any]]) -> Sequence[Any]:
+        """Return the values of these subqueries, from one statement. If it is slow, skip other formats for a while."""
+        began = monotonic()
+        answers = conn.execute(sa.select(*(probe.label(f"rl_{n}") for n, probe in enumerate(probes)))).one()
+        took = monotonic() - began
+        is_repeated = len(probes) == self._probed  # a statement's first run is mostly SQLAlchemy's compile time
+        self._probed = len(probes)
+        if is_repeated and took > SLOW_S:
+            self._skip_other_formats_until = monotonic() + 50 * took  # so slow scans take 2% of the time
+        return answers
 
     def _due_ranges(self, db: SqlContext, run_at: Column[Any]) -> list[ColumnElement[bool]]:
         """Return conditions for the index ranges in which `run_at` can be due, starting with NULL."""

@@ -65,36 +65,59 @@ class LeasedRows:
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with guarded(conn, db) as guards, unit(conn, db):
             leased_at = monotonic()
-            rows = skip.suspects.among(lock_rows(conn, db, self.queue, limit, skip, guards), candidates.suspicion_of)
-            if (
-                skip.suspects is Admit.ONE and self.queue.subscription.batch_size
-            ):  # a row that may crash the process runs alone
-                rows = [row for row in rows if candidates.suspicion_of(row)] or rows
+            locked = lock_rows(conn, db, self.queue, limit, skip, guards)
+            rows = self._limit_suspects(locked, skip.suspects)
             if not rows:
                 return []
             now = candidates.now_of(conn, db, rows)
             deadline = self._deadline(conn, db, now, self.queue.timing.lease_ms)
-            nonce = secrets.token_hex(16)
-            changes: dict[Column[Any], Any] = {self._lease: accepted(self._lease, deadline)}
-            if self._token is not None:
-                nonce = nonce[: getattr(self._token.type, "length", None)]
-                changes[self._token] = _as_token(self._token, nonce)
-            ids = [row.rl_id for row in rows]
-            self.queue.claiming_ids = ids
-            changes |= settle.claim_changes(self.queue)
-            conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
+            nonce = self._write_leases(conn, db, [row.rl_id for row in rows], deadline)
+            records = [
+                claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now)._replace(leased_at=leased_at)
+                for row in rows
+            ]
+
             # Remember the rows before the commit, because its response may be lost.
-            read = (claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows)
-            records = [record._replace(leased_at=leased_at) for record in read]
             if self._token is None:
-                sent = {record.token for each in self._sent.values() for record in each}
-                self.forget([token for token in set(self._deadlines) - sent if not self.queue.is_running(token)])
-                own = (_LeaseIdentity((deadline,), self._next(row)) for row in rows)
-                self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
-            # If this claim is rolled back, another worker's can write the same deadline in whole seconds.
-            if skip.ticket and (self._token is not None or self.queue.unit(conn, db, self._lease).seconds == 0):
-                skip.ticket.is_used, self._sent[skip.ticket] = True, records
+                self._forget_ended()
+                for record, row in zip(records, rows, strict=True):
+                    self._deadlines[record.token] = _LeaseIdentity((deadline,), self._next(row))
+            if skip.ticket and self._can_recognize_claim(conn, db):
+                skip.ticket.is_used = True
+                self._sent[skip.ticket] = records
         return records
+
+    def _limit_suspects(self, rows: list[Any], suspects: Admit) -> list[Any]:
+        """Return the rows that may run now. A row that may crash the process gets a batch to itself."""
+        admitted = suspects.among(rows, candidates.suspicion_of)
+        if suspects is not Admit.ONE or not self.queue.subscription.batch_size:
+            return admitted
+        suspected = [row for row in admitted if candidates.suspicion_of(row)]
+        return suspected or admitted
+
+    def _write_leases(self, conn: Connection, db: SqlContext, ids: Sequence[Any], deadline: datetime) -> str:
+        """Lease these locked rows, and count their attempts. Return the random part of their tokens."""
+        nonce = secrets.token_hex(16)
+        changes: dict[Column[Any], Any] = {self._lease: accepted(self._lease, deadline)}
+        if self._token is not None:
+            nonce = nonce[: getattr(self._token.type, "length", None)]  # as much as the column can hold
+            changes[self._token] = _as_token(self._token, nonce)
+        changes |= settle.claim_changes(self.queue)
+        self.queue.claiming_ids = ids  # if the table rejects the update, `claimed` looks for the cause among these
+        conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
+        return nonce
+
+    def _forget_ended(self) -> None:
+        """Forget the leases that aren't running, except those that `find_claimed` may still be asked for."""
+        sent = {record.token for records in self._sent.values() for record in records}
+        self.forget([token for token in set(self._deadlines) - sent if not self.queue.is_running(token)])
+
+    def _can_recognize_claim(self, conn: Connection, db: SqlContext) -> bool:
+        """Return whether the rows will show if a claim has committed, in case its response is lost."""
+        if self._token is not None:
+            return True
+        # If this claim is rolled back, another worker's can write the same deadline in whole seconds.
+        return self.queue.unit(conn, db, self._lease).seconds == 0
 
     def find_claimed(self, conn: Connection, db: SqlContext, tickets: Sequence[ClaimTicket]) -> list[list[Claimed]]:
         """Return the rows that each of these claims holds. They are read by id, because tokens have no index."""
