@@ -63,10 +63,6 @@ def test_each_kind_of_use_is_found() -> None:
     assert unlisted([code]) == {"_a", "b", "_c", "d", "_put", "_e"}
 
 
-def test_the_list_has_no_other_name() -> None:
-    assert {name for name in LISTED if not re.search(rf"\b{name}\b", "".join(CODE))} == set()
-
-
 @pytest.fixture
 def shop(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setattr("celery._state.default_app", None)

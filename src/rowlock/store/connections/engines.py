@@ -190,8 +190,8 @@ def _from_url(db: SqlContext, *, is_async: bool, for_claims: bool = False, **opt
 def _recreated(db: SqlContext, template: Engine, rules: PoolRules | None, *, is_given: bool) -> _OwnEngine:
     """Return an engine that connects as `template` does. Without `rules`, it pools nothing."""
     creator = template.pool._creator  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    copied = ("dialect", "recycle", "pre_ping", "reset_on_return")
-    options: dict[str, Any] = {name: getattr(template.pool, f"_{name}") for name in copied}
+    copied = ("_dialect", "_recycle", "_pre_ping", "_reset_on_return")
+    options: dict[str, Any] = {name.removeprefix("_"): getattr(template.pool, name) for name in copied}
     options |= {"logging_name": LOGGING_NAME, "_dispatch": template.pool.dispatch}
     if rules is None or (isinstance(template.pool, NullPool) and not rules.for_worker):
         pool = NullPool(creator, **options)
