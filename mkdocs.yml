@@ -76,7 +76,7 @@ nav:
           - From Celery: guides/switch/from-celery.md
           - Celery's tasks to plain jobs: guides/switch/celery-to-jobs.md
           - From RQ: guides/switch/from-rq.md
-          - From arq or Huey: guides/switch/from-arq-and-huey.md
+          - From other libraries: guides/switch/from-arq-and-huey.md
           - From Procrastinate: guides/switch/from-procrastinate.md
       - Write jobs:
           - Jobs: guides/write-jobs/jobs.md
