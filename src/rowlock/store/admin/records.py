@@ -36,6 +36,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.failed_attempts import locations_of
 from rowlock.store.feature import JobSet, feature_named
+from rowlock.store.jobs.transitions import GIVEN_UP
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str, uncached
 from rowlock.store.utc_datetime import Instant
@@ -43,6 +44,8 @@ from rowlock.store.utc_datetime import Instant
 _PREFIX_LENGTH = 2_000
 _NO_WAIT = f"(SELECT count(*) FROM rowlock_step w WHERE w.job_id = id AND {IS_WAIT}) = 0"
 """The opposite of `HAS_WAIT`. PostgreSQL can scan all waits for each job in a NOT IN."""
+_OWN_FAILURES = (ErrorCategory.FAILED, ErrorCategory.TIMED_OUT, ErrorCategory.REJECTED)
+"""The categories of a dead job that its last attempt has ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +333,18 @@ def phase_of(record: JobRecord, now: datetime) -> State | Phase | Ending:
         return Phase.DUE
     was_tried = record.attempt > 0 or record.error_category == ErrorCategory.RETRIED
     return Phase.RETRYING if was_tried else Phase.WAITING if record.waits_for else Phase.SCHEDULED
+
+
+def run_time(record: JobRecord, now: datetime) -> timedelta | None:
+    """Return how long the job's last attempt ran, or has run so far. None if the job's row doesn't tell."""
+    if record.claimed_at is None:
+        return None
+    if record.state is State.RUNNING:
+        return max(now - record.claimed_at, timedelta(0))  # `now` may come from another clock
+    # A cancel, a rescue after a crash or a compensation can end a job long after its last attempt.
+    has_failed = record.state is State.DEAD and record.error_category in _OWN_FAILURES
+    ended_with_attempt = record.state is State.SUCCEEDED or (has_failed and record.compensation not in GIVEN_UP)
+    return record.finished_at - record.claimed_at if record.finished_at and ended_with_attempt else None
 
 
 def _in_set(conn: Connection, jobs: JobSet) -> list[ColumnElement[bool]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -40,6 +41,7 @@ class JobRow(NamedTuple):
     state: str
     arguments: str
     database: str
+    run_time: timedelta | None
 
 
 class _Tab(NamedTuple):
@@ -63,6 +65,7 @@ def job_rows(page: PageContext, found: Sequence[tuple[str, JobRecord]]) -> list[
                 records.phase_of(each, now),
                 (short_call if task_id(each) else short_arguments)(payloads.get(each.id, b"")),
                 name,
+                records.run_time(each, now),
             )
             for each in own
         }
