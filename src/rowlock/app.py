@@ -58,6 +58,7 @@ from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
 from rowlock.model.log import log
+from rowlock.model.payload.parameters import Arguments
 from rowlock.model.problems import MAX_WAIT
 from rowlock.model.settings.settings import Settings, default_file
 from rowlock.model.source_location import caller, site_of
@@ -555,6 +556,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         return NewBatch(
             db, self._binding, call, joined, lambda then: self._enqueued(db, job, [then.request], [then.enqueued])
         )
+
+    def _prepare_by_hand(self, job: Job[Any, Any], arguments: Arguments, options: Mapping[str, Any]) -> Call:
+        """Return a call with arguments by name, and options of `using`. An integration overrides this for its tasks."""
+        configured, payload = job.using(**options), job._parameters.encode(arguments, self._payload_max)
+        return Call(job, configured._request(payload, arguments), configured._call_options)
 
     def _enqueue_write(self, calls: Sequence[Call], detached: bool) -> Write[list[Enqueued]]:
         db = self._database_of(calls[0])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import re
+import sys
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -27,6 +29,7 @@ from support.databases import Database
 from support.jobtable import JobTable
 from support.letters import NO_ARGUMENTS
 from support.signatures import taking
+from support.visitor import Visitor, by_name
 
 Cli = Callable[..., Result]
 
@@ -332,3 +335,28 @@ def test_workers(cli: Cli, table: JobTable) -> None:  # contract: H7
     assert re.fullmatch(r"host:7 +alive +.*Z +1.0 +reports 3 +export 1", cli("workers").out.splitlines()[1])
     [worker] = cli("workers", "--json").json
     assert (worker["name"], worker["running"], worker["is_alive"]) == ("host:7", {"export": 1}, True)
+
+
+def test_lists_show_how_long_the_last_attempt_ran(cli: Cli, table: JobTable) -> None:  # contract: O1
+    claimed_at = datetime.now(UTC) - timedelta(hours=5)
+    ended = {"claimed_at": claimed_at, "finished_at": claimed_at + timedelta(seconds=42), "attempt": 1}
+    [succeeded] = table.add(state="succeeded", **ended)
+    [failed] = table.add(state="dead", error_category="failed", **ended)
+    [running] = table.running()
+    table.change(running.id, claimed_at=claimed_at)
+    # For these, the time from the claim to the end includes a wait.
+    table.add(state="cancelled", error_category="cancelled", **ended)
+    table.add(state="dead", error_category="attempts_exhausted", **ended)
+    table.add(state="dead", error_category="rejected", compensation="done", **ended)
+    table.add(error_category="failed", claimed_at=claimed_at, attempt=1)
+    expected = {succeeded: "42 s", failed: "42 s", running.id: "5 h"}
+
+    header, *lines = cli("jobs", "list").out.splitlines()
+    column = slice(header.index("run time"), header.index("key"))
+    assert len(lines) == 7
+    assert {int(line.split()[0]): ran for line in lines if (ran := line[column].strip())} == expected
+
+    page = Visitor(sys.modules["news"].app.dashboard(authorize=by_name)).get("/jobs").text
+    cells = re.findall(r'id="record-(\d+)".*?data-before="\w+">([^<]*)<', page, re.DOTALL)
+    sys.modules["news"].app.close()
+    assert {int(id): ran.strip() for id, ran in cells if ran} == expected

@@ -521,3 +521,14 @@ def test_a_missing_and_a_locked_schema_hide_no_other(
     with engine.begin() as conn:
         for name in names:
             conn.exec_driver_sql(f"DROP SCHEMA {name}" + (" CASCADE" if is_postgresql else ""))
+
+
+def test_an_enqueue_by_hand_goes_to_the_named_schema(cli: Cli, shop: Shop, t: TestApp) -> None:
+    # contract: O10
+    command = ("jobs", "enqueue", "shop.charge", "--arguments", '{"order": 7}')
+    assert "--schema" in cli(*command).sentence
+    for schema in ("hooli", "default"):
+        assert cli(*command, "--schema", schema).out == "job 1 was enqueued\n"
+    assert [len(shop.app.audit.list(action="enqueue", database=name).items) for name in ALL] == [1, 0, 0, 1]
+    t.drain()
+    assert set(shop.charged) == {("hooli", 7), (None, 7)}

@@ -16,6 +16,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from rowlock import App, Archive, Context, Dead, Lifecycle, Published, Retry, Signal
+from rowlock.admin.enqueue import enqueue_by_hand
 from rowlock.errors import StepFailed
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.schedules import changes
@@ -100,6 +101,17 @@ def enqueues(s: Scene) -> None:
             ):
                 s.write(s.app.enqueue_many, calls, connection=connection)
     assert s.count("rowlock_job") == 12
+
+
+@scenario
+def enqueues_by_hand(s: Scene) -> None:
+    @s.job(dedupe_for="1h")
+    def mail() -> None: ...
+
+    debounced = s.day.using(key="late", debounce=5)
+    for call in (s.day.prepare(1), mail.using(key="a").prepare(), debounced.prepare(2), debounced.prepare(3)):
+        s.write(enqueue_by_hand, s.app, call, by="ann")
+    assert (s.count("rowlock_job"), s.count("rowlock_audit")) == (3, 4)
 
 
 @scenario

@@ -42,6 +42,7 @@ COMMANDS = [
     ["jobs", "list"],
     ["jobs", "show"],
     ["jobs", "counts"],
+    ["jobs", "enqueue"],
     ["schedules", "list"],
     ["schedules", "accept"],
     ["schedules", "forget"],

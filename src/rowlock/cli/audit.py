@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rowlock.store.admin.audit import AuditEntry
 
 Actions = Literal[
+    "enqueue",
     "replay",
     "purge",
     "cancel",

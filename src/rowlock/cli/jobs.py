@@ -12,11 +12,22 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application_for
-from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
+from rowlock.cli.options import (
+    Application,
+    By,
+    DatabaseOption,
+    Delay,
+    Json,
+    Priority,
+    RunAt,
+    parsed_run_at,
+    with_filters,
+)
 from rowlock.cli.output import instant
 from rowlock.cli.schemas import covering, table_in
+from rowlock.model.durations import about
 from rowlock.model.error_text import innermost_frame
 from rowlock.model.validation import MAX_ID, did_you_mean, shortened
 
@@ -60,7 +71,7 @@ def list_(
 ) -> None:
     """List jobs, newest first and in pages. Every given filter must match.
 
-    The list covers all schemas, unless --schema names one.
+    The run time is that of the job's last attempt. The list covers all schemas, unless --schema names one.
 
     \b
     Examples:
@@ -88,7 +99,7 @@ def list_(
             ]
             output.document({"items": items, "next": page.next, "searched_to": searched_to})
             return
-        columns = ("id", "state", "job", "queue", "attempt", "run at", "key", "error")
+        columns = ("id", "state", "job", "queue", "attempt", "run at", "run time", "key", "error")
         now = {name: db.clock.host_now() for name, db in scope.databases.items()}
         table_in(scope, columns, [(name, _row(record, now[name])) for name, record in page.items])
         if searched_to is not None:
@@ -240,13 +251,9 @@ def discard_signal(
 def update(
     id: Id,
     app: Application = None,
-    run_at: Annotated[
-        str | None, typer.Option(metavar="TIME", help="When it is due, with a time zone.", show_default=False)
-    ] = None,
-    delay: Annotated[
-        str | None, typer.Option(metavar="SPAN", help="How long from now until it is due.", show_default=False)
-    ] = None,
-    priority: Annotated[int | None, typer.Option(help="Smaller runs first.", show_default=False)] = None,
+    run_at: RunAt = None,
+    delay: Delay = None,
+    priority: Priority = None,
     by: By = None,
     database: DatabaseOption = None,
     json: Json = False,
@@ -258,10 +265,7 @@ def update(
       rowlock jobs update 42 newsroom.main:app --delay 2h
       rowlock jobs update 42 --run-at 2027-01-31T09:00Z --priority 1 --by ada
     """
-    try:
-        time = None if run_at is None else datetime.fromisoformat(run_at)
-    except ValueError:
-        raise CommandError("--run-at must be a time with a zone, such as 2027-01-31T09:00Z.") from None
+    time = parsed_run_at(run_at)
     with closing(application_for(app, database)) as loaded_app:
         loaded_app.jobs.update(id, run_at=time, delay=delay, priority=priority, by=by, detached=True, database=database)
     output.answer(f"job {id} was updated", {"id": id}, json=json)
@@ -321,10 +325,11 @@ def _count(count: Count) -> tuple[str, ...]:
 
 
 def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
-    from rowlock.store.admin.records import phase_of, state_of
+    from rowlock.store.admin.records import phase_of, run_time, state_of
 
     frame, is_waiting = innermost_frame(record.error_location), phase_of(record, now) == "waiting"
     state = f"waiting for {shortened(record.waits_for or '')}" if is_waiting else str(state_of(record))
+    ran = run_time(record, now)
     return (
         str(record.id),
         "compensating" if record.is_compensating else state,
@@ -332,6 +337,7 @@ def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
         record.queue,
         f"{record.attempt}/{record.max_attempts}",
         instant(record.run_at),
+        "" if ran is None else about(ran),
         shortened(record.key or ""),
         " at ".join(filter(None, (record.error_class or record.error_category, frame))),
     )

@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from rowlock.cli.failing import CommandError
 from rowlock.errors import ArgumentError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
+from rowlock.model.validation import did_you_mean
 from rowlock.worker.process.signals import SIGNALS
 from rowlock.worker.setup.app_reference import AppReference
 
 if TYPE_CHECKING:
     from rowlock.app import App
+    from rowlock.model.job import Job
+    from rowlock.store.connections.database import Database
 
 VARIABLE = "ROWLOCK_APP"
 NEEDS_SCHEMA = "Each schema has its own ids. Add --schema NAME. For the main schema, NAME is the database's name."
@@ -97,6 +100,20 @@ def application_for(argument: str | None, database: str | None) -> App:
     if database is None and found.schemas:
         raise CommandError(NEEDS_SCHEMA)
     return found
+
+
+def job_and_database(app: App, name: str, database: str | None) -> tuple[Job[Any, Any], Database]:
+    """Return a declared job, and the database or schema of `--database`. Raises CommandError unless they match."""
+    from rowlock.store.connections.registry import pick
+
+    if (job := app.declared_jobs.get(name)) is None:
+        raise CommandError(f"The application has no job {name!r}{did_you_mean(name, app.declared_jobs)}.")
+    db = pick(app.databases, database or job.database)
+    if db.declared_name != job.database:
+        raise CommandError(
+            f"Job {name!r} is in database {job.database!r}, not {db.name!r}. Pass --database {job.database}."
+        )
+    return job, db
 
 
 def program_of(app: App) -> str:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
+from rowlock.cli.failing import CommandError
 from rowlock.model.introspection import evaluate_signature
 from rowlock.model.job_filter import FILTERS, checked_values
 
@@ -33,6 +36,23 @@ DatabaseOption = Annotated[
 ]
 By = Annotated[str | None, typer.Option(metavar="NAME", help="Your name, for the audit log.", show_default=False)]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document, for programs.")]
+RunAt = Annotated[
+    str | None, typer.Option(metavar="TIME", help="When it is due, with a time zone.", show_default=False)
+]
+Delay = Annotated[
+    str | None, typer.Option(metavar="SPAN", help="How long from now until it is due.", show_default=False)
+]
+Priority = Annotated[int | None, typer.Option(help="Smaller runs first.", show_default=False)]
+
+
+def parsed_run_at(text: str | None) -> datetime | None:
+    """Return the time of `--run-at`, if it is given. Raises CommandError."""
+    if text is None:
+        return None
+    with suppress(ValueError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None:
+            return time
+    raise CommandError("--run-at must be a time with a zone, such as 2027-01-31T09:00Z.")
 
 
 def with_filters(command: Callable[..., None]) -> Callable[..., None]:

@@ -12,6 +12,7 @@ from rowlock.cli import batches, bulk, celery, jobs, limits, queues, schedules
 from rowlock.cli.audit import audit
 from rowlock.cli.check import check
 from rowlock.cli.demo import demo
+from rowlock.cli.enqueue import enqueue
 from rowlock.cli.health import health
 from rowlock.cli.migrate import migrate
 from rowlock.cli.options import unwrapped
@@ -80,11 +81,12 @@ root = _tree(
 )
 root.add_typer(
     _tree(
-        "Inspect jobs, and replay, cancel or purge them.",
+        "Inspect jobs, and enqueue, replay, cancel or purge them.",
         list=jobs.list_,
         show=jobs.show,
         counts=jobs.counts,
         explain=jobs.explain,
+        enqueue=enqueue,
         replay=bulk.replay,
         purge=bulk.purge,
         cancel=bulk.cancel,

@@ -15,10 +15,9 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application, job_and_database
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.model.durations import about, parsed
-from rowlock.model.validation import did_you_mean
 
 if TYPE_CHECKING:
     from rowlock.features.schedules.inspection import ScheduleInfo
@@ -149,21 +148,14 @@ def put(
     """
     from rowlock.errors import CorruptPayload
     from rowlock.model.job import Call
-    from rowlock.store.connections.registry import pick
 
     options: dict[str, Any] = {"catch_up": catch_up, "overlap": overlap}
     with closing(application(app)) as loaded_app:
-        if (target := loaded_app.declared_jobs.get(job)) is None:
-            raise CommandError(f"The application has no job {job!r}{did_you_mean(job, loaded_app.declared_jobs)}.")
+        target, db = job_and_database(loaded_app, job, database)
         try:
             encoded = target._parameters.encode(target._parameters.decode(arguments), loaded_app._payload_max)
         except CorruptPayload as error:
             raise CommandError(f"job {job!r}: --arguments {error.problem}") from None
-        db = pick(loaded_app.databases, database or target.database)
-        if db.declared_name != target.database:
-            raise CommandError(
-                f"Job {job!r} is in database {target.database!r}, not {db.name!r}. Pass --database {target.database}."
-            )
         call = Call(target, target._request(encoded, msgspec.json.decode(encoded)), {"schema": db.tenant})
         trigger, zone = _trigger(expr, timezone), timezone or loaded_app._schedules.timezone()
         options["start_at"] = start_at and _moment("--start-at", start_at, zone)

@@ -29,8 +29,9 @@ from rowlock.errors import DeclarationError, RowlockError, StartRefused
 from rowlock.features.results.operations import Results
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.job import Job
+from rowlock.model.job import Call, Job
 from rowlock.model.log import log
+from rowlock.model.payload.parameters import Arguments
 from rowlock.model.settings.settings import Settings
 from rowlock.store.connections.caller import is_async
 from rowlock.store.connections.registry import Databases
@@ -126,6 +127,12 @@ class DjangoApp(App):
     def _names_of(self, name: str) -> Sequence[str]:
         self.find_task(name)  # a task is declared on first use
         return super()._names_of(name)
+
+    @override
+    def _prepare_by_hand(self, job: Job[Any, Any], arguments: Arguments, options: Mapping[str, Any]) -> Call:
+        if (task_job := self.find_task(job.name)) is None:
+            return super()._prepare_by_hand(job, arguments, options)
+        return task_job.prepare_by_hand(arguments, options, self.database.now())
 
     def task_result(self, id: int) -> Any:
         """Return a stored job as a `TaskResult`. Raises `NotFound`."""

@@ -14,16 +14,16 @@ from django.utils import timezone
 
 from rowlock.declare.group import JobGroup
 from rowlock.django.arguments import as_enqueued, parameters_of, to_json_value, without_annotations
-from rowlock.django.compat import TaskResult, TaskResultStatus
+from rowlock.django.compat import InvalidTask, TaskResult, TaskResultStatus
 from rowlock.django.config import DEFAULT_MAX_ATTEMPTS, DEFAULT_TIMEOUT_S, get_config
 from rowlock.django.task import JOB_OPTIONS, TASK_OPTIONS, check_names
-from rowlock.errors import DeclarationError, ResultError
+from rowlock.errors import ArgumentError, DeclarationError, ResultError
 from rowlock.features.results.codec import KeptResult
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import read_options
 from rowlock.model.job import Call
 from rowlock.model.limits import Template, fill
-from rowlock.model.payload.parameters import Parameters
+from rowlock.model.payload.parameters import Arguments, Parameters
 from rowlock.model.settlement import is_outcome
 from rowlock.model.source_location import Site
 from rowlock.model.validation import check_int, check_span
@@ -87,12 +87,17 @@ class TaskJob:
             raise DeclarationError(f"{where}: {error}") from None
         self.job = group._add_job(where, name, parameters, declared, {}, handler_of(self), site, can_be_typed=False)
 
-    def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None) -> Call:
-        """Return a call of `task`, which may differ from the declared one by `using`. The arguments must be JSON."""
+    def prepare(
+        self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None, **overrides: Any
+    ) -> Call:
+        """Return a call of `task`, which may differ from the declared one by `using`. The arguments must be JSON.
+
+        `overrides` are options of `job.using`. They win over the task's own.
+        """
         options = dict(self._enqueue_defaults)
         if task.run_after is not None:
             options.pop("delay", None)
-        options |= getattr(task, "enqueue_options", {})
+        options |= getattr(task, "enqueue_options", {}) | overrides
         if "key" not in options:
             options["key"] = self._key_of(args, kwargs)
         if task.queue_name != self.task.queue_name:
@@ -108,6 +113,20 @@ class TaskJob:
         info = CallInfo(_plain(now), _plain(run_at), backend, priority, len(args) if kwargs else None)
         options["headers"] = {**(options.get("headers") or {}), HEADER: msgspec.json.encode(info).decode()}
         return self.job.using(**options).prepare(*args, **kwargs)
+
+    def prepare_by_hand(self, arguments: Arguments, options: Mapping[str, Any], now: datetime) -> Call:
+        """Return a call with the task's own options, and these of `job.using`. Raises `ArgumentError`."""
+        # Django's task gets them, too, so that Django checks the queue, and the `TaskResult` shows them.
+        for_django = {"queue_name": options.get("queue"), "run_after": options.get("run_at")}
+        if (priority := options.get("priority")) is not None:
+            check_int(priority, what="a task's priority", low=0, high=2 * _ZERO_PRIORITY, error_class=ArgumentError)
+            for_django["priority"] = _ZERO_PRIORITY - priority
+        try:
+            task = self.task.using(**for_django)
+        except InvalidTask as error:
+            raise ArgumentError(f"Django refuses this call of {self.job.name!r}: {error}") from None
+        args, kwargs = self.job._parameters.call(lambda *args, **kwargs: (args, kwargs), arguments, None)
+        return self.prepare(task, args, kwargs, now, **options)
 
     def scheduled_call(self) -> Call:
         """Return the call for the task's own schedule. The schedule sets the time, so it has no delay or debounce."""

@@ -6,7 +6,10 @@ import asyncio
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
+from functools import partial
 from typing import Any
+
+import msgspec
 
 from rowlock.admin.filters import checked_id, checked_timeout
 from rowlock.admin.jobs import StoredJobs
@@ -15,6 +18,7 @@ from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import Found, find
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
+from rowlock.model.payload import tags
 from rowlock.model.settlement import State
 from rowlock.store.admin.explain import Explanation
 from rowlock.store.admin.records import MAX_ID
@@ -53,6 +57,18 @@ class Results:
             return answer.result(timeout_s + GRACE_S)
         raise _unavailable_error(job, id)
 
+    def wait_for_json(self, db: Database, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
+        """`wait_sync` for a command. Return the result as a JSON value, or None if there is none.
+
+        This needs no result type, so it also works for a job whose handler is in another program.
+        """
+        timeout_s = checked_timeout(timeout).total_seconds()
+        waiting = db.per_process(ResultPoller).waiting(id, timeout_s, partial(self._succeeded, db, job, id))
+        with waiting as answer, suppress(TimeoutError):
+            found: Found = answer.result(timeout_s + GRACE_S)
+            return tags.unwrap(msgspec.json.decode(found.value or "null"))
+        raise _unavailable_error(job, id)
+
     def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
         db = self._database(job, id := checked_id(id))
         context = copy_context()  # the test kit finds the current test in a context variable
@@ -62,6 +78,10 @@ class Results:
 
     def _answer(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Any:
         """Return the result, or raise an error that explains its absence. `explain` adds details to NotFinished."""
+        return _value(job, id, self._succeeded(db, job, id, found, explain))
+
+    def _succeeded(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Found:
+        """Return the rows of a job that has succeeded. Raises NotFinished, JobFailed or NotFound for any other."""
         while _require_own_job(job, id, found).state not in (State.SUCCEEDED, None):
             if found.state in UNFINISHED and not explain:
                 raise NotFinished(
@@ -74,7 +94,7 @@ class Results:
                 if why.state is not State.SUCCEEDED:
                     raise _no_result_error(job, why)
             found = db.run(find, id)
-        return _value(job, id, found)
+        return found
 
     def _database(self, job: Job[Any, Any], id: int) -> Database:
         if not job._has_handler:

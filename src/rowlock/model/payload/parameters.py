@@ -17,12 +17,12 @@ from typing import Any, cast, get_args, get_origin
 
 import msgspec
 
-from rowlock.errors import ArgumentError
+from rowlock.errors import ArgumentError, CorruptPayload
 from rowlock.model.context import Context
 from rowlock.model.late_argument import LateArgument
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.class_layouts import layout_of
-from rowlock.model.payload.codec import WireType
+from rowlock.model.payload.codec import WireType, bytes_of
 from rowlock.model.payload.compatibility import fits, unchanged_fields
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import dict_shape, optional_shape, sequence_shape
@@ -189,6 +189,23 @@ class Parameters(WireType[Arguments]):
         return f"there is no parameter {name!r}{did_you_mean(name, self.keywords) or self._listed()}"
 
     # --- the payload --------------------------------------------------------------------------------------
+
+    def from_json(self, text: bytes | str) -> Arguments:
+        """Return the arguments in JSON that a person wrote, in the form of a payload. Raises `ArgumentError`."""
+        try:
+            given = msgspec.json.decode(bytes_of(text), type=dict[str, msgspec.Raw])
+        except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+            why = f" ({error})" if isinstance(error, msgspec.MsgspecError) else ""  # these name no value
+            raise ArgumentError(
+                f'the arguments aren\'t a valid JSON object{why}. Pass them by name, as in {{"order": 7}}.'
+            ) from None
+        for name in given:
+            if name not in self._shapes:  # `decode` only counts these, because a stored name may be sensitive
+                raise ArgumentError(self._why_no_keyword(name))
+        try:
+            return self.decode(text, from_outside=True)
+        except CorruptPayload as error:
+            raise ArgumentError(f"an argument {error.problem}") from None
 
     def fingerprint_of(self, passed: Collection[str]) -> str:
         """Return the fingerprint of a call that passes these parameters. The `late` one always counts as passed."""

@@ -31,6 +31,8 @@ T = TypeVar("T")
 class Action(StrEnum):
     """An operator action that is written to the audit log."""
 
+    ENQUEUE = "enqueue"
+    """Enqueue a job with `rowlock jobs enqueue`."""
     REPLAY = "replay"
     PURGE = "purge"
     CANCEL = "cancel"

@@ -1,0 +1,41 @@
+"""Enqueue a job for an operator: the job and its entry in the audit log commit together."""
+
+from __future__ import annotations
+
+from sqlalchemy.engine import Connection
+
+from rowlock.admin.filters import checked_by
+from rowlock.model.enqueue_options import Enqueued
+from rowlock.model.job import Call
+from rowlock.store.admin import audit
+from rowlock.store.connections import operation
+from rowlock.store.connections.operation import ENQUEUE, Operation, Step
+from rowlock.store.connections.registry import of_call
+from rowlock.store.jobs.enqueue import insert_jobs
+from rowlock.store.payload_schemas import save_for_enqueue
+from rowlock.worker.monitoring.events import Events
+from rowlock.worker.setup.application import AppView
+
+
+def enqueue_by_hand(app: AppView, call: Call, *, by: str | None) -> Enqueued:
+    """Store a call and its audit entry in a transaction of Rowlock's own. Raises the errors of `job.enqueue`."""
+    job, db, by = call.job, of_call(app.databases, call), checked_by(by)
+    events = Events(app._hooks)
+    request = events.enqueuing(call)
+    request.check_expiry(job.name, db.clock.host_now())
+
+    def write(conn: Connection) -> Enqueued:
+        [enqueued] = insert_jobs(conn, db, job._insert_policy, [request], own=True)
+        # A duplicate changes nothing, unless it is debounced. Then it replaces the arguments of the key's job.
+        if enqueued.created or request.debounce_ms is not None:
+            audit.note(conn, db, audit.Action.ENQUEUE, detail={"id": enqueued.id, "job": job.name}, by=by)
+        return enqueued
+
+    def steps() -> Operation[Enqueued]:
+        yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema}, None)
+        return (yield Step(write))
+
+    enqueued = operation.run(db, steps(), what=ENQUEUE)
+    events.enqueued(app._meter, job.name, db.name, [request], [enqueued])
+    db.wakeups.enqueued([request], [enqueued])
+    return enqueued

@@ -1,0 +1,134 @@
+"""`rowlock jobs enqueue`."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+
+from rowlock.cli import output
+from rowlock.cli.failing import CommandError, exit_on_error, print_error
+from rowlock.cli.lookup import application_for, job_and_database
+from rowlock.cli.options import Application, By, DatabaseOption, Delay, Json, Priority, RunAt, parsed_run_at
+from rowlock.errors import ArgumentError, JobFailed
+from rowlock.model.validation import with_stop
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+
+    from rowlock.app import App
+    from rowlock.model.enqueue_options import Enqueued
+    from rowlock.model.job import Job
+    from rowlock.store.connections.database import Database
+
+# These differ from 1, because the job exists. A script that repeated the command would enqueue a second one.
+EXIT_JOB_FAILED = 3
+EXIT_END_UNKNOWN = 4
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The job's name.", show_default=False)]
+Arguments = Annotated[
+    str, typer.Option(metavar="JSON", help="The job's arguments by name, or - to read them from standard input.")
+]
+Key = Annotated[
+    str | None, typer.Option(metavar="TEXT", help="Enqueue nothing if an active job has this key.", show_default=False)
+]
+Queue = Annotated[str | None, typer.Option(metavar="NAME", help="Another queue than the job's.", show_default=False)]
+Wait = Annotated[
+    str | None,
+    typer.Option(metavar="SPAN", help="Wait this long for the job to end, and print its result.", show_default=False),
+]
+
+
+@exit_on_error
+def enqueue(
+    name: Name,
+    app: Application = None,
+    *,
+    arguments: Arguments = "{}",
+    key: Key = None,
+    queue: Queue = None,
+    priority: Priority = None,
+    run_at: RunAt = None,
+    delay: Delay = None,
+    wait: Wait = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    json: Json = False,
+) -> None:
+    """Enqueue a declared job or a Django task, and print its id. The audit log gets an entry.
+
+    With --wait, the id goes to stderr, and the result to stdout. The exit code is then 3 if the job is dead, blocked
+    or cancelled, and 4 if the wait ended first. Ending the wait doesn't cancel the job.
+
+    \b
+    Examples:
+      rowlock jobs enqueue news.publish newsroom.main:app --arguments '{"article": 7}'
+      rowlock jobs enqueue report.daily --key report:today --delay 2h --by ada
+      rowlock jobs enqueue mail.digest --arguments - --wait 5m < digest.json
+    """
+    from rowlock.admin.enqueue import enqueue_by_hand
+    from rowlock.admin.filters import checked_timeout
+
+    if app is not None and app.startswith(("{", "[")):
+        raise CommandError("JSON was passed in place of APP. Put --arguments before it.")
+    timeout = None if wait is None else checked_timeout(wait, "--wait")
+    options = {"key": key, "queue": queue, "priority": priority, "run_at": parsed_run_at(run_at), "delay": delay}
+    text = sys.stdin.buffer.read() if arguments == "-" else arguments
+
+    with closing(application_for(app, database)) as loaded_app:
+        job, db = job_and_database(loaded_app, name, database)
+        if job._command is not None:
+            raise CommandError(
+                f"Job {name!r} is a task of `{job._command}`, so its own library has to send it. For Celery, run "
+                f"`celery -A … call {name}`."
+            )
+        given = {option: value for option, value in (options | {"schema": db.tenant}).items() if value is not None}
+        call = loaded_app._prepare_by_hand(job, _read_arguments(job, text), given)
+        enqueued = enqueue_by_hand(loaded_app, call, by=by)
+        if timeout is None:
+            output.answer(_sentence(enqueued), enqueued, json=json)
+        else:
+            output.note(_sentence(enqueued))  # before the wait, which Ctrl+C may end
+            _print_result(loaded_app, db, job, enqueued, timeout, json=json)
+
+
+def _read_arguments(job: Job[Any, Any], text: bytes | str) -> dict[str, Any]:
+    try:
+        return job._parameters.from_json(text)
+    except ArgumentError as error:
+        raise CommandError(output.readable(f"job {job.name!r}: {with_stop(error)}")) from None
+
+
+def _sentence(enqueued: Enqueued) -> str:
+    if enqueued.created:
+        return f"job {enqueued.id} was enqueued"
+    return f"job {enqueued.id} already has this key, so no new job was enqueued"
+
+
+def _print_result(
+    app: App, db: Database, job: Job[Any, Any], enqueued: Enqueued, timeout: timedelta, *, json: bool
+) -> None:
+    """Wait for the job, and print its result. Raises `typer.Exit` unless it succeeds."""
+    from rowlock.model.settlement import State
+
+    def print_document(state: State | None, result: object = None) -> None:
+        if json:
+            output.document(msgspec.structs.asdict(enqueued) | {"state": state, "result": result})
+
+    try:
+        result = app._results.wait_for_json(db, job, enqueued.id, timeout)
+    except JobFailed as error:
+        print_document(State(error.state))
+        print_error(error)
+        raise typer.Exit(EXIT_JOB_FAILED) from None
+    except Exception as error:  # noqa: BLE001 - whatever has ended the wait, the job may still run
+        print_document(None)
+        print_error(error)
+        raise typer.Exit(EXIT_END_UNKNOWN) from None
+    output.note(f"job {enqueued.id} succeeded")
+    print_document(State.SUCCEEDED, result)
+    if result is not None and not json:
+        output.document(result)
