@@ -148,6 +148,7 @@ def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
     assert [(each.action, each.count, each.detail) for each in reversed(found)] == [
         (word, 2, {"queue": "a", "for": 90.0})
         for word in (
+            "enqueue",
             "replay",
             "purge",
             "cancel",
