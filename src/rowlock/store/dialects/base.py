@@ -183,12 +183,7 @@ class Dialect(ABC):
     ) -> list[Candidate]:
         """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
         if source.by_version:
-            mixed = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
-            due, _ = self.read_by_version(conn, db, source, mixed, suspects)
-            # A wait list has one version.
-            if parked := {key: limit for key, limit in limits.items() if key not in mixed}:
-                due += self.read_front(conn, db, replace(source, by_version=False), parked, suspects=suspects)
-            return sorted(due, key=claim_order)
+            return self._read_front_by_version(conn, db, source, limits, suspects)
         statement = claim_queries.candidates(len(limits), self.due_hint, self.scan_now(db), suspects=suspects)
         params = claim_queries.parameters(db, source, limits)
         params |= {f"limit{n}": limit for n, limit in enumerate(limits.values())}
@@ -198,10 +193,22 @@ class Dialect(ABC):
         front: list[Candidate] = []
         for key, rows in by_key.items():
             due = [row for row in rows if row.is_due]
-            if len(due) < len(rows) == limits[key]:  # future jobs may hide due jobs of a lower priority
+            is_full = len(rows) == limits[key]
+            if is_full and len(due) < len(rows):  # future jobs may hide due jobs of a lower priority
                 due = self._read_by_priority(conn, db, source, key, limits[key], suspects=suspects)
             front += due
         return sorted(front, key=claim_order)
+
+    def _read_front_by_version(
+        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: Admit
+    ) -> list[Candidate]:
+        """Do `read_front` behind a backlog of jobs that this worker can't run."""
+        unparked = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
+        due, _ = self.read_by_version(conn, db, source, unparked, suspects)
+        # A wait list has only one version, so the backlog isn't in its way.
+        if parked := {key: limit for key, limit in limits.items() if key not in unparked}:
+            due += self.read_front(conn, db, replace(source, by_version=False), parked, suspects=suspects)
+        return sorted(due, key=claim_order)
 
     def _read_by_priority(
         self, conn: Connection, db: DialectContext, source: Source, wait_key: str, limit: int, *, suspects: Admit

@@ -20,7 +20,7 @@ from rowlock.store import schema
 from rowlock.store.driver import direct
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
-from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty
+from rowlock.store.jobs.wait_lists import WaitList, WaitLists, delete_if_empty
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, cached_text, claim_order
 
@@ -91,44 +91,50 @@ class _Claim:
         self._lists = WaitLists(conn, db, source, self._capacity)
         self._locked = set[int]()
         """Jobs that are skipped because another transaction has locked their rows."""
+        self._read_ahead = Counter[str]()
+        """For each wait list, how many more jobs to read than can start."""
 
     def run(self, limit: int) -> list[Claimed]:
+        """Claim at most `limit` jobs. Each round reads the front of the queue, and claims or parks its jobs."""
         claimed: list[Claimed] = []
         lists = self._lists.take_turn()
-        window, until = limit + 2 * MAX_BLOCKED, monotonic() + MAX_CLAIM_S
-        read_ahead = Counter[str]()
+        window = limit + 2 * MAX_BLOCKED
+        deadline = monotonic() + MAX_CLAIM_S  # other workers may be waiting for the limit lock
         while True:
             wanted = limit - len(claimed)
-            parked = {
-                each.wait_key: min(left, wanted) + len(self._locked) + read_ahead[each.wait_key]
-                for each in lists
-                if (left := self._capacity.left(each.lock_name, each.limit_name))
-            }
-            limits = {READY: wanted, LIMITED: window, **parked}
-            front = self._db.dialect.read_front(self._conn, self._db, self._source, limits, suspects=self._suspects)
-            for wait_key in parked.keys() - {each.wait_key for each in front}:
-                delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
-            unparked = [each for each in front if each.wait_key == LIMITED]
-            # The window is full, so an unread limited job may precede the later candidates: drop those.
-            if crowded := len(unparked) == window:
-                front = front[: front.index(unparked[-1]) + 1]
-            chosen, blocked, misplaced, plain = self._choose(front, wanted)
-            taken = self._take(chosen)
+            front, is_crowded = self._read_front(lists, wanted, window)
+            choice = self._choose(front, wanted)
+            taken = self._take(choice.chosen)
             claimed += taken
-            if chosen and len(blocked) <= MAX_BLOCKED:  # rereading a few blocked jobs is cheaper than parking them
-                blocked = [each for each in blocked if self._lists.needs_reservation(each)]
-            skipped = self._lists.park(blocked + misplaced)
-            for each in misplaced:  # more jobs with this lock may follow
-                read_ahead[each.wait_key] = min(read_ahead[each.wait_key] + 8, CROWDED_WINDOW)
-                if each.id in skipped:
-                    self._locked.add(each.id)
-            if len(claimed) >= limit or monotonic() > until:
+            self._park(choice)
+
+            if len(claimed) >= limit or monotonic() > deadline:
                 return claimed
-            if misplaced or len(taken) < len(chosen):
+            if choice.misplaced or len(taken) < len(choice.chosen):
                 continue  # try other jobs for the unfilled slots
-            if not crowded or plain:
+            if not is_crowded:  # no other job is due
+                return claimed
+            if choice.plain:  # don't keep those waiting while a crowd is parked
                 return claimed
             window = CROWDED_WINDOW
+
+    def _read_front(self, lists: Sequence[WaitList], wanted: int, window: int) -> tuple[list[Candidate], bool]:
+        """Return the first due jobs in claim order, and whether those that aren't parked have filled the `window`."""
+        from_lists: dict[str, int] = {}
+        for each in lists:
+            if left := self._capacity.left(each.lock_name, each.limit_name):
+                from_lists[each.wait_key] = min(left, wanted) + len(self._locked) + self._read_ahead[each.wait_key]
+        # Plain jobs are read, too, because they compete for the same slots.
+        limits = {READY: wanted, LIMITED: window, **from_lists}
+        front = self._db.dialect.read_front(self._conn, self._db, self._source, limits, suspects=self._suspects)
+        for wait_key in from_lists.keys() - {each.wait_key for each in front}:
+            delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
+
+        unparked = [each for each in front if each.wait_key == LIMITED]
+        if len(unparked) != window:
+            return front, False
+        # An unread job may come directly after the window's last one, so the later candidates have to wait.
+        return front[: front.index(unparked[-1]) + 1], True
 
     def _choose(self, front: Sequence[Candidate], limit: int) -> _Choice:
         """Choose jobs for `limit` slots in claim order.
@@ -156,6 +162,21 @@ class _Claim:
                 continue
             self._suspects = self._suspects.after([each.suspicion])
         return _Choice(chosen, blocked, [], plain)
+
+    def _park(self, choice: _Choice) -> None:
+        """Move the jobs that can't start to their wait lists."""
+        blocked = choice.blocked
+        if choice.chosen and len(blocked) <= MAX_BLOCKED:  # rereading a few blocked jobs is cheaper than parking them
+            blocked = [each for each in blocked if self._lists.needs_reservation(each)]
+        skipped = self._lists.park(blocked + choice.misplaced)
+        for each in choice.misplaced:
+            self._read_further(each.wait_key)
+            if each.id in skipped:
+                self._locked.add(each.id)
+
+    def _read_further(self, wait_key: str) -> None:
+        """Read more of a wait list in the next round, because more jobs that can't start may follow."""
+        self._read_ahead[wait_key] = min(self._read_ahead[wait_key] + 8, CROWDED_WINDOW)
 
     def _take(self, chosen: Sequence[Candidate]) -> list[Claimed]:
         """Claim these jobs, skipping locked rows."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
@@ -38,6 +38,17 @@ MAX_PAGE = 256
 """Max jobs per wait key that `levels` reads in one statement."""
 SPARE_CANDIDATES = 4
 """How many more jobs a claim reads than it needs, in case other workers have locked some."""
+
+
+class _Locked(NamedTuple):
+    """The result of a claim's first round trip."""
+
+    last: Any
+    """The last candidate that it has read, or None if the queue has fewer jobs."""
+    due: Sequence[Any]
+    """The rows of the due jobs that it has locked."""
+    held: set[int]
+    """The running jobs that it has locked, and can settle."""
 
 
 class ClaimHooks(Dialect):
@@ -71,34 +82,58 @@ class ClaimHooks(Dialect):
     ) -> ClaimResult:
         if source.by_version or db.in_transaction(conn):
             return super().claim(conn, db, source, limit, suspects, also)
-        now, nonce, window = self.scan_now(db), source.use_nonce(), limit + SPARE_CANDIDATES
+        nonce = source.use_nonce()
+        window = limit + SPARE_CANDIDATES
         params = parameters(db, source, [READY]) | {"nonce": nonce, "claimed_by": source.claimed_by}
         params |= {"limit": limit, "limit0": window, "last": window - 1}
-        front = claim_queries.candidates(1, self.due_hint, now, suspects=suspects)
-        reads = ["BEGIN", sql.last_candidate(now), sql.lock_front(front, now)]
-        if tokens := {record["id"]: record["token"] for record in (also.records if also else ())}:
-            reads.append(sql.hold_with_keys(self.in_ids(list(tokens)), now))
         with db.transaction(conn, scripted=True):
-            _, last, due, *running = (result.rows for result in run_all(conn, reads, params))
+            last, due, held = self._begin_and_lock(conn, db, suspects, also, params)
             claimed = _claimed(suspects.among(due, lambda row: row.suspicion), source, nonce)
-            saw_all = len(due) < limit and all(row.has_last_priority and not row.is_due for row in last)
+            saw_all = len(due) < limit and not _may_hide_due_jobs(last)
             writes: list[str] = []
             if saw_all or len(claimed) == limit:
                 writes = self._start(db, claimed)
-            elif any(not row.is_due for row in last):  # future jobs may hide due ones of a lower priority
+            elif last is not None and not last.is_due:  # future jobs may hide due ones of a lower priority
                 candidates = self._read_by_priority(conn, db, source, READY, limit, suspects=suspects)
                 claimed = self._claim_candidates(conn, db, source, candidates, limit, suspects)
             else:  # locked jobs or suspects may hide others
                 claimed = super().claim(conn, db, source, limit, suspects, None).claimed
-            held = {row.id for rows in running for row in rows if row.token == tokens[row.id] and row.has_key}
             if also and held:
-                # This statement begins after the locks are held, and checks the leases again (L2).
-                records = [record for record in also.records if record["id"] in held]
-                writes.append(sql.fenced_update(also.assignments, records, self.in_ids(sorted(held)), now, params))
+                writes.append(self._settlement(db, also, held, params))
             *written, _ = run_all(conn, [*writes, "COMMIT"], params)
         if held and written[-1].rowcount < len(held):
             held.clear()  # a lease has just expired; the settler finds out which one
         return ClaimResult(sorted(claimed, key=claim_order), held)
+
+    def _begin_and_lock(
+        self,
+        conn: Connection,
+        db: DialectContext,
+        suspects: Admit,
+        also: FencedUpdate | None,
+        params: Mapping[str, Any],
+    ) -> _Locked:
+        """Send a claim's first round trip. It locks the first due jobs, and the running jobs of `also`."""
+        now = self.scan_now(db)
+        front = claim_queries.candidates(1, self.due_hint, now, suspects=suspects)
+        reads = ["BEGIN", sql.last_candidate(now), sql.lock_front(front, now)]
+        tokens = {record["id"]: record["token"] for record in also.records} if also else {}
+        if tokens:
+            reads.append(sql.hold_with_keys(self.in_ids(list(tokens)), now))
+        results = run_all(conn, reads, params)
+
+        last, due = results[1].rows, results[2].rows
+        running = results[3].rows if tokens else ()
+        held = {row.id for row in running if row.token == tokens[row.id] and row.has_key}
+        return _Locked(last[0] if last else None, due, held)
+
+    def _settlement(self, db: DialectContext, update: FencedUpdate, held: set[int], params: dict[str, Any]) -> str:
+        """Return the statement that updates the `held` jobs, and add its values to `params`.
+
+        It begins after the locks are held, and checks the leases again (L2).
+        """
+        records = [record for record in update.records if record["id"] in held]
+        return sql.fenced_update(update.assignments, records, self.in_ids(sorted(held)), self.scan_now(db), params)
 
     def next_run_at(self, db: DialectContext) -> Sequence[str]:
         return sql.next_run_at(self.scan_now(db))
@@ -133,6 +168,11 @@ class ClaimHooks(Dialect):
             "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
             " ON DUPLICATE KEY UPDATE value = IF(value = '1', '2', '1')"
         )
+
+
+def _may_hide_due_jobs(last: Any) -> bool:
+    """Return whether due jobs can follow the last candidate. After a future job, they need a later priority."""
+    return last is not None and (last.is_due or not last.has_last_priority)
 
 
 def _claimed(rows: Sequence[Any], source: Source, nonce: str) -> list[Claimed]:
