@@ -39,29 +39,37 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
     """
     _check_expiry(db, requests)
     jobs = _by_job(requests)
-    extra = _feature_writes(db, jobs.values())
+    feature_writes = _feature_writes(db, jobs.values())
     if caller is not None:
-        if not extra and (written := (yield from _join_unchecked(db, jobs))):
-            return written
+        if not feature_writes:
+            written = yield from _join_unchecked(db, jobs)
+            if written:
+                return written
         yield from check_database(db)
-    yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema for job in requests}, caller)
+    schemas = {job._parameters.fingerprint: job._parameters.schema for job in requests}
+    yield from save_for_enqueue(db, schemas, caller)
+
     insertions = {job: Insertion(db, *each) for job, each in jobs.items()}
-    several = bool(extra) or len(insertions) > 1
-
-    def write_together(conn: Connection) -> Results:
-        with db.transaction(conn):
-            return write_in_transaction(conn, db, requests)
-
     first = next(iter(insertions.values()))
-    # An autocommit connection can't make several statements atomic, so use Rowlock's own.
-    has_more_statements = several or first.windowed or len(next(iter(requests.values()))) > 1
-    if caller is None or (has_more_statements and (yield Step(db.dialect.enqueue.is_autocommit))):
-        if several:
-            return (yield Step(write_together, On.OWN))
-        yield Step(first.write_alone, On.OWN)
+    has_several_parts = bool(feature_writes) or len(insertions) > 1
+    has_several_statements = has_several_parts or first.windowed or len(first.requests) > 1
+    if caller is not None and has_several_statements:
+        is_autocommit = yield Step(db.dialect.enqueue.is_autocommit)
+        if is_autocommit:  # that connection can't make the statements atomic, so use Rowlock's own
+            caller = None
+
+    if caller is not None:
+        yield from _join_all(db, insertions.values(), feature_writes, caller)
+    elif has_several_parts:
+        return (yield Step(lambda conn: _write_together(conn, db, requests), On.OWN))
     else:
-        yield from _join_all(db, insertions.values(), extra, caller)
+        yield Step(first.write_alone, On.OWN)
     return {job: each.results() for job, each in insertions.items()}
+
+
+def _write_together(conn: Connection, db: Database, requests: Requests) -> Results:
+    with db.transaction(conn):
+        return write_in_transaction(conn, db, requests)
 
 
 def write_in_transaction(conn: Connection, db: Database, requests: Requests) -> Results:
@@ -90,12 +98,15 @@ def insert_jobs(
 
 
 def _write(conn: Connection, db: SqlContext, insertions: Collection[Insertion], *, own: bool) -> None:
-    extra = _feature_writes(db, [(each.job, each.requests) for each in insertions])
-    for writes in extra:
+    feature_writes = _feature_writes(db, [(each.job, each.requests) for each in insertions])
+    for writes in feature_writes:
         writes.before_insert(conn)
     for insertion in insertions:
-        (insertion.write_alone if own else insertion.join)(conn)
-    for writes in extra:
+        if own:
+            insertion.write_alone(conn)
+        else:
+            insertion.join(conn)
+    for writes in feature_writes:
         writes.after_insert(conn, _with_results(insertions))
 
 
@@ -112,14 +123,17 @@ def _check_expiry(db: Database, requests: Requests) -> None:
 
 def _join_unchecked(db: Database, jobs: _ByJob) -> Operation[Results]:
     """Try an INSERT that checks the caller's database itself, which saves a round trip. Return nothing if it can't."""
-    if db.dialect.enqueue.checks_database and len(jobs) == 1:
-        [(job, (policy, of_job))] = jobs.items()
-        if len(of_job) == 1 and of_job[0].expires is None and job._parameters.fingerprint in db.payload_schemas:
-            insertion = Insertion(db, policy, of_job)
-            step = Step(lambda conn: write_if_checked(conn, db, partial(insertion.join_if_at, conn)))
-            if not insertion.has_keys and (yield step):
-                return {job: insertion.results()}
-    return {}
+    if not db.dialect.enqueue.checks_database or len(jobs) != 1:
+        return {}
+    [(job, (policy, of_job))] = jobs.items()
+    # Each of these would need another statement: several jobs, an expiry, a new payload schema, and a key.
+    if len(of_job) != 1 or of_job[0].expires is not None or job._parameters.fingerprint not in db.payload_schemas:
+        return {}
+    insertion = Insertion(db, policy, of_job)
+    if insertion.has_keys:
+        return {}
+    is_written = yield Step(lambda conn: write_if_checked(conn, db, partial(insertion.join_if_at, conn)))
+    return {job: insertion.results()} if is_written else {}
 
 
 def _by_job(requests: Requests) -> _ByJob:
@@ -128,39 +142,47 @@ def _by_job(requests: Requests) -> _ByJob:
 
 
 def _join_all(
-    db: Database, insertions: Collection[Insertion], extra: list[EnqueueWrites], caller: Connection
+    db: Database, insertions: Collection[Insertion], feature_writes: list[EnqueueWrites], caller: Connection
 ) -> Operation[None]:
+    """Write in the caller's transaction. After an error, remove the jobs again, because the caller may still commit."""
     has_related_rows = False
     try:
-        for writes in extra:
+        for writes in feature_writes:
             yield Step(writes.before_insert)
         for insertion in insertions:
             yield from _join(db, insertion, caller)
         if db.has_requested_cancels:
             yield from _refuse_lost_replacement(db, _with_results(insertions))
-        for writes in extra:
+        for writes in feature_writes:
             has_related_rows = True
             yield Step(partial(writes.after_insert, jobs=_with_results(insertions)))
     except GeneratorExit:  # nobody would run another step
         raise
     except BaseException as error:  # the caller may catch it and commit, also a cancellation that its timeout caused
-        try:
-            for insertion in () if caller.invalidated else insertions:
-                yield Step(insertion.undo)
-        except DBAPIError as failure:
-            has_aborted = isinstance(error, DBAPIError) and db.dialect.errors.is_failed_transaction(failure)
-            if not has_aborted:
-                raise TransactionConflict(
-                    "An enqueue has failed halfway, and its first jobs can't be removed from your transaction. Roll "
-                    "back, and run the whole transaction again."
-                ) from failure
-        else:
-            if has_related_rows and isinstance(error, DBAPIError) and not _is_explained(db, error):
-                raise TransactionConflict(
-                    "An enqueue has failed halfway, and a debounced call or a batch's member may be left in your "
-                    "transaction. Roll back, and run the whole transaction again."
-                ) from error
+        is_undone = yield from _undo(db, insertions, caller, error)
+        if is_undone and has_related_rows and isinstance(error, DBAPIError) and not _is_explained(db, error):
+            raise TransactionConflict(
+                "An enqueue has failed halfway, and a debounced call or a batch's member may be left in your "
+                "transaction. Roll back, and run the whole transaction again."
+            ) from error
         raise
+
+
+def _undo(db: Database, insertions: Collection[Insertion], caller: Connection, error: BaseException) -> Operation[bool]:
+    """Delete the jobs that were inserted before `error`. Return False if that error has aborted the transaction."""
+    if caller.invalidated:  # the jobs are gone with the connection
+        return True
+    try:
+        for insertion in insertions:
+            yield Step(insertion.undo)
+    except DBAPIError as failure:
+        if isinstance(error, DBAPIError) and db.dialect.errors.is_failed_transaction(failure):
+            return False
+        raise TransactionConflict(
+            "An enqueue has failed halfway, and its first jobs can't be removed from your transaction. Roll back, and "
+            "run the whole transaction again."
+        ) from failure
+    return True
 
 
 def _is_explained(db: Database, error: DBAPIError) -> bool:
@@ -172,13 +194,18 @@ def _is_explained(db: Database, error: DBAPIError) -> bool:
 def _refuse_lost_replacement(db: Database, jobs: list[tuple[EnqueueRequest, Enqueued]]) -> Operation[None]:
     """Refuse a duplicate of a job that the caller's transaction has asked to stop. A commit would lose both."""
     duplicates = [job.id for request, job in jobs if not (job.created or request.debounce_ms)]
-    if duplicates and (stopping := (yield Step(lambda conn: cancel_requested(conn, db, duplicates)))):
-        committed = yield Step(lambda conn: cancel_requested(conn, db, stopping), On.OUTSIDE_SNAPSHOT)
-        if own := stopping - committed:
-            raise TransactionConflict(
-                f"Job {min(own)} can't be replaced, because it is running or being changed, and keeps its key until it "
-                "has stopped. Roll back to undo your cancel, and run the whole transaction again later."
-            )
+    if not duplicates:
+        return
+    stopping = yield Step(lambda conn: cancel_requested(conn, db, duplicates))
+    if not stopping:
+        return
+    # A request that only the caller can see is its own.
+    committed = yield Step(lambda conn: cancel_requested(conn, db, stopping), On.OUTSIDE_SNAPSHOT)
+    if own := stopping - committed:
+        raise TransactionConflict(
+            f"Job {min(own)} can't be replaced, because it is running or being changed, and keeps its key until it "
+            "has stopped. Roll back to undo your cancel, and run the whole transaction again later."
+        )
 
 
 def _with_results(insertions: Collection[Insertion]) -> list[tuple[EnqueueRequest, Enqueued]]:
@@ -186,10 +213,17 @@ def _with_results(insertions: Collection[Insertion]) -> list[tuple[EnqueueReques
 
 
 def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:
-    error: DBAPIError | None = None
+    """Insert the calls of one job in the caller's transaction.
+
+    Its snapshot may lack other transactions' jobs, so some keys are looked up on Rowlock's own connection. Those steps
+    return an error of the caller's connection. Raising it there would invalidate the wrong connection.
+    """
     if insertion.has_keys and db.dialect.enqueue.checks_keys_on_own_connection:
         error = yield Step(lambda own: insertion.insert_under_key_lock(own, caller), On.OUTSIDE_SNAPSHOT)
-    if error is None and (yield Step(insertion.join)):
+        if error is not None:
+            raise error
+    may_have_duplicates = yield Step(insertion.join)
+    if may_have_duplicates:
         error = yield Step(lambda own: insertion.remove_duplicates(own, caller), On.OUTSIDE_SNAPSHOT)
-    if error is not None:
-        raise error
+        if error is not None:
+            raise error

@@ -110,9 +110,13 @@ class Insertion:
     def _begin(self) -> None:
         """Reset the state, at the start or after a rollback."""
         self._ids: dict[str, int] = {}
+        """The ids of the inserted rows, by nonce."""
         self._found: dict[str, tuple[int, State]] = {}
+        """The id and state of the job that has each resolved key."""
         self._plain: list[NewJob] = []
+        """The rows to insert without a lookup."""
         self._keyed: dict[str, NewJob] = {}
+        """The rows whose key is neither found nor inserted yet."""
         for row in self._rows:
             if row.key is None or self._has_new_key:
                 self._plain.append(row)
@@ -130,8 +134,8 @@ class Insertion:
         """Write on Rowlock's own connection. Can be called again after a conflict or a lock timeout."""
         self._deadline = time.monotonic() + self._db.wait_ms / 1000
         needs_timeout = self.has_keys and self._db.dialect.enqueue.lock_timeout_needs_transaction
-        # One statement is atomic without BEGIN.
-        if len(self._rows) == 1 and not (self.windowed or needs_timeout or self._debounced):
+        needs_transaction = len(self._rows) != 1 or self.windowed or needs_timeout or self._debounced
+        if not needs_transaction:  # one statement is atomic without BEGIN
             self._write(conn)
             return
         self._begin()
@@ -146,7 +150,8 @@ class Insertion:
 
     def join(self, conn: Connection) -> bool:
         """Write in a caller's transaction. Returns whether `remove_duplicates` must follow."""
-        blind = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
+        # A snapshot lacks the jobs that have succeeded since it began.
+        may_miss_duplicates = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
         if self._keyed:
             self._find_duplicates(conn)
             if ordinary := sorted(self._keyed.keys() - self._debounced):
@@ -156,7 +161,7 @@ class Insertion:
             self._insert_in_savepoint(conn)
             self._raise_after_deadline()
         self._write(conn)
-        return blind
+        return may_miss_duplicates
 
     def join_if_at(self, conn: Connection, tables_id: object) -> bool:
         """Write the only job, a plain one, if the caller's session still has this `tables_id`. Return if it did."""
@@ -170,32 +175,40 @@ class Insertion:
         INSERT never blocks. An error on the caller's connection is returned instead of raised, so that `own` isn't
         invalidated.
         """
-        dialect, names = self._db.dialect, self.job.names
+        hooks, names = self._db.dialect.enqueue, self.job.names
         while self._keyed:
             missing = sorted(self._keyed)
-            with dialect.enqueue.lock_keys(own, self._db, names[0], missing):
-                active = dialect.enqueue.find_active_nowait(own, names, missing)
+            with hooks.lock_keys(own, self._db, names[0], missing):
+                active = hooks.find_active_nowait(own, names, missing)
+                is_uncommitted = active is None  # a key has an uncommitted enqueue, maybe the caller's own
                 try:
-                    if active is None:  # a key has an uncommitted enqueue, maybe the caller's own
-                        self._reuse_freed_keys(own, conn)
-                        self._record_duplicates(dialect.enqueue.find_own_now(own, conn, names, sorted(self._keyed)))
+                    if active is None:
+                        self._resolve_own_keys(own, conn)
                     else:
-                        self._record_committed_duplicates(conn, active)
-                        self._record_duplicates(self._recent(own, sorted(self._keyed)))
-                        self._insert_keyed(conn, own)
-                        # If a key that the caller has freed is taken, the caller has enqueued it again already.
-                        if retaken := [job.key for job in active if job.key in self._keyed]:
-                            self._record_duplicates(dialect.enqueue.find_own_now(own, conn, names, retaken))
+                        self._resolve_committed_keys(own, conn, active)
                 except DBAPIError as error:
                     return error
-                if active is None:
+                if is_uncommitted:
                     self._skip_busy_debounced(own)
-            if active is None and len(self._keyed) == len(missing):
-                self._record_committed_duplicates(
-                    conn, dialect.enqueue.find_active_waiting(own, self._db, names, missing)
-                )
+            if is_uncommitted and len(self._keyed) == len(missing):
+                # That enqueue is another transaction's. Wait for its end, without holding the keys' locks.
+                self._record_committed_duplicates(conn, hooks.find_active_waiting(own, self._db, names, missing))
             self._raise_after_deadline()
         return None
+
+    def _resolve_own_keys(self, own: Connection, conn: Connection) -> None:
+        """Insert the keys that the caller's transaction has freed, and find those that it has enqueued."""
+        self._reuse_freed_keys(own, conn)
+        self._record_duplicates(self._db.dialect.enqueue.find_own_now(own, conn, self.job.names, sorted(self._keyed)))
+
+    def _resolve_committed_keys(self, own: Connection, conn: Connection, active: Sequence[KeyedJob]) -> None:
+        """Record the duplicates, given all `active` jobs with these keys, and insert the other keys."""
+        self._record_committed_duplicates(conn, active)
+        self._record_duplicates(self._recent(own, sorted(self._keyed)))
+        self._insert_keyed(conn, own)
+        # If a key that the caller has freed is taken, the caller has enqueued it again already.
+        if retaken := [job.key for job in active if job.key in self._keyed]:
+            self._record_duplicates(self._db.dialect.enqueue.find_own_now(own, conn, self.job.names, retaken))
 
     def remove_duplicates(self, own: Connection, conn: Connection) -> DBAPIError | None:
         """Delete a caller's new records whose key has a succeeded record that the caller's transaction can't see.
