@@ -87,7 +87,11 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
         type=int,
         help="polls of the idle part, enqueues of the notify part: 1,000; fewer shorten several others",
     )
-    parser.add_argument("--many", type=int, help="jobs of one batch in the schedules and snapshot parts: 10,000")
+    parser.add_argument(
+        "--many",
+        type=int,
+        help="jobs of one batch in the schedules and snapshot parts: 10,000; five times as many wait in kinds",
+    )
     parser.add_argument(
         "--history",
         type=int,
@@ -185,10 +189,12 @@ def _idle(here: Place, options: argparse.Namespace, results: Results) -> None:
 def _kinds(here: Place, options: argparse.Namespace, results: Results) -> None:
     if results.has(here.kind, "kinds", {"kind": job_kinds.KINDS[-1]}):
         return
-    rows = job_kinds.measure(here, options.jobs, options.rounds)
+    crowd = 5 * options.many
+    rows = job_kinds.measure(here, options.jobs, options.rounds, crowd)
     for kind, row in rows.items():
         text = f"{kind:<14}{row['rate']:>7,.0f}/s, {row['rate'] / rows['plain']['rate']:.2f} of plain"
         text += f"   cpu {row['cpu_us']:>6,.0f} us   at {job_kinds.PER_SECOND} a second {row['light_cpu_us']:>6,.0f} us"
+        text += f"   enqueue {row['enqueue_us']:>4,.0f} us   beside {crowd:,} waiting {row['crowded_rate']:>7,.0f}/s"
         results.add(here.kind, "kinds", {"kind": kind}, row, text)
 
 

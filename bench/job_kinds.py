@@ -1,4 +1,6 @@
-"""What a transactional job and a job with a lock cost, beside a plain one. All are empty, and no two share a lock.
+"""What transactional, locked and ordered jobs cost, beside plain ones. All are empty, and no two share a lock.
+
+Then the same backlogs run beside a crowd of ordered jobs, which all wait for one that isn't due.
 
 `python -m bench.job_kinds URL` is the worker. It answers each line of input with its CPU time.
 """
@@ -11,7 +13,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing
-from typing import Any
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
@@ -21,8 +23,15 @@ from rowlock import App
 
 SLOTS = 16
 PER_SECOND = 2
-KINDS = ("plain", "transactional", "locked")
-_UNSETTLED = "SELECT id FROM rowlock_job WHERE state = '{}' LIMIT 1"
+KINDS = ("plain", "transactional", "locked", "ordered")
+_UNSETTLED = "SELECT id FROM rowlock_job WHERE id >= {} AND finished_at IS NULL ORDER BY id DESC LIMIT 1"
+_UNPARKED = "SELECT id FROM rowlock_job WHERE id = {} AND wait_key = 'limited'"
+
+
+class _Backlog(NamedTuple):
+    rate: float
+    cpu_us: float
+    enqueue_us: float
 
 
 def _nothing(n: int) -> None: ...
@@ -34,13 +43,16 @@ def application(url: str) -> App:
     app.job(name="plain")(_nothing)
     app.job(name="transactional", transactional=True)(_nothing)
     app.job(name="locked", lock="customer:{n}")(_nothing)
+    app.job(name="ordered", lock="customer:{n}", ordered=True)(_nothing)
     return app
 
 
-def measure(here: Place, jobs: int, rounds: int) -> dict[str, dict[str, float]]:
+def measure(here: Place, jobs: int, rounds: int, crowd: int) -> dict[str, dict[str, float]]:
     """Return each kind's `rate` and `cpu_us` under a backlog, and its `light_cpu_us` at two jobs a second.
 
     The CPU times are the worker's, for one job. An idle worker's use is subtracted from the last.
+    `enqueue_us` is a job's share of the time of `enqueue_many`. `crowded_rate` is the rate beside `crowd` waiting jobs,
+    and `park_s` the time that the worker took to park those.
     """
     with ExitStack() as stack:
         app, engine = stack.enter_context(closing(application(here.url))), here.engine()
@@ -55,16 +67,30 @@ def measure(here: Place, jobs: int, rounds: int) -> dict[str, dict[str, float]]:
             worker.stdin.write(b"\n")
             return 1e6 * float(worker.stdout.readline())
 
-        def backlog(kind: str, count: int) -> tuple[float, float]:
+        def wait_while(query: str) -> None:
+            deadline = time.monotonic() + LIMIT_S
+            while conn.execute(sa.text(query)).all():
+                if worker.poll() is not None or time.monotonic() > deadline:
+                    raise SystemExit("The worker didn't finish its jobs.")
+                time.sleep(0.02)
+
+        def backlog(kind: str, count: int) -> _Backlog:
             if here.kind == "sqlite" and kind == "transactional":  # they run one at a time, with pauses
                 count = max(1, count // 10)
-            app.declared_jobs[kind].enqueue_many(range(count))
+            enqueued_at = time.monotonic()
+            first, *_ = app.declared_jobs[kind].enqueue_many(range(count))
             began, used = time.monotonic(), cpu_us()
-            while any(conn.execute(sa.text(_UNSETTLED.format(state))).all() for state in ("pending", "running")):
-                if worker.poll() is not None or time.monotonic() > began + LIMIT_S:
-                    raise SystemExit(f"The worker didn't finish the {kind} jobs.")
-                time.sleep(0.02)
-            return count / (time.monotonic() - began), (cpu_us() - used) / count
+            wait_while(_UNSETTLED.format(first.id))
+            rate = count / (time.monotonic() - began)
+            return _Backlog(rate, (cpu_us() - used) / count, 1e6 * (began - enqueued_at) / count)
+
+        def park_crowd() -> float:
+            ordered = app.declared_jobs["ordered"].using(lock="crowd")
+            ordered.using(delay="1d").enqueue(0)
+            *_, last = ordered.enqueue_many(range(crowd))
+            began = time.monotonic()
+            wait_while(_UNPARKED.format(last.id))
+            return time.monotonic() - began
 
         def light(kind: str | None) -> float:
             used, count = cpu_us(), max(1, jobs // 250)
@@ -79,11 +105,17 @@ def measure(here: Place, jobs: int, rounds: int) -> dict[str, dict[str, float]]:
         runs = [{kind: backlog(kind, jobs // 3) for kind in KINDS} for _ in range(rounds)]
         light(None)  # until the polls are as slow as an idle worker's
         idle_us = light(None)
+        light_us = {kind: light(kind) - idle_us for kind in KINDS}
+        park_s = park_crowd()
+        crowded = [{kind: backlog(kind, jobs // 3) for kind in KINDS} for _ in range(rounds)]
         return {
             kind: {
-                "rate": statistics.median(run[kind][0] for run in runs),
-                "cpu_us": statistics.median(run[kind][1] for run in runs),
-                "light_cpu_us": light(kind) - idle_us,
+                "rate": statistics.median(run[kind].rate for run in runs),
+                "cpu_us": statistics.median(run[kind].cpu_us for run in runs),
+                "enqueue_us": statistics.median(run[kind].enqueue_us for run in runs),
+                "light_cpu_us": light_us[kind],
+                "crowded_rate": statistics.median(run[kind].rate for run in crowded),
+                "park_s": park_s,
             }
             for kind in KINDS
         }

@@ -110,6 +110,14 @@ def locks(p: Producer) -> Requests:
         yield "jobs", [p.item("lock.async", seconds=seconds, account=account) for seconds in (1.4 * LEASE, 0)]
 
 
+def ordered_locks(p: Producer) -> Requests:
+    """Yield jobs that would overtake the first one while it waits for its retry. Some then find it dead."""
+    account, script = p.random.randrange(4), p.random.choice([["fail"], ["snooze"], ["fail", "dead"]])
+    items = [p.item("lock.ordered", seconds=0.1, script=script, account=account)]
+    items += [p.item("lock.ordered", {"priority": priority}, account=account) for priority in (100, 1)]
+    yield "jobs", _across_queues(p, items)
+
+
 def limits(p: Producer) -> Requests:
     for name in p.random.sample(list(LIMITS), 2):
         count = LIMITS[name].get("rate", 3) + 2
@@ -154,7 +162,7 @@ def deploys(p: Producer) -> Requests:
     yield "jobs", [p.item("changing"), p.item(workload.declare_release(p.app, p.release()))]
 
 
-LIMITED = (locks, locks, limits)
+LIMITED = (locks, locks, ordered_locks, limits)
 """These have their own producer and backlog, because they wait longest during faults."""
 FEATURES = (
     results,

@@ -61,6 +61,7 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
     declare("expiring", awork, expires=1.5, backoff=Backoff(3))
     declare("lock.thread", work, lock="account:{account}", queue="limited")
     declare("lock.async", awork, lock="account:{account}", queue="limited")
+    declare("lock.ordered", awork, lock="events:{account}", ordered=True, queue="limited")
     for name in (*LIMITS, "gate"):
         declare(f"limit.{name}", awork, limit=name, queue="limited")
     for name, schedule in SCHEDULES.items():

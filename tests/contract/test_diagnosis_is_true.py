@@ -124,6 +124,19 @@ async def test_a_job_waits_for_what_is_named_and_for_nothing_else(shop: Shop) ->
         assert await asyncio.to_thread(shop.problems) == set()
 
 
+async def test_an_ordered_job_waits_for_the_job_that_is_named(shop: Shop) -> None:
+    # contract: H4, F7
+    ordered = shop.jobs.job(name="ordered", max_attempts=9, timeout=60, lock="line", ordered=True)(shop.work.handler)
+    first, second = ordered.using(delay="1h").enqueue("first"), ordered.enqueue("second")
+    async with shop.worker():
+        await shop.passes_over(second)
+        why = await asyncio.to_thread(shop.why, second)
+        assert (why.reason, why.facts["first"]) == (Reason.OUT_OF_TURN, first.id)
+        await asyncio.to_thread(wait_until, lambda: shop.problems() == {"out_of_turn"})
+        shop.app.jobs.cancel(first.id)
+        assert (await shop.ended(second)).state == "succeeded"
+
+
 async def test_a_paused_or_unserved_queue_starts_nothing(shop: Shop) -> None:
     # contract: H4
     shop.app.queue("paused")

@@ -188,6 +188,23 @@ def test_limits_and_retention_reach_an_idle_schema(make: Make, monkeypatch: pyte
         assert [each.name for each in wait_until(lambda: app.limits.list(database=name))] == ["mail"]
 
 
+# contract: V4 F7
+@SERVERS
+def test_each_schema_has_its_own_order_and_gets_its_jobs_released(make: Make) -> None:
+    program = make(2)
+    held, free = program.names
+    ordered = program.app.job(name="ordered", lock="a", ordered=True)(program.note.handler)
+    first = ordered.using(schema=held, delay="1d").enqueue("first")
+    ordered.using(schema=held).enqueue("second")
+    for text in "12":  # so that the last one has a later id than `first`
+        ordered.using(schema=free).enqueue(text)
+    with program.app.worker_thread():
+        wait_until(lambda: ("out_of_turn",) in program.execute(held, sa.select(schema.job.c.wait_key)))
+        wait_until(lambda: program.ran == [(free, "1"), (free, "2")])
+        program.change(held, first, state="cancelled", finished_at=LONG_AGO)
+        wait_until(lambda: (held, "second") in program.ran)
+
+
 # contract: V4
 @POSTGRESQL
 def test_storing_a_limit_causes_no_claim_in_an_idle_schema(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:

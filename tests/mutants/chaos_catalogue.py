@@ -182,6 +182,10 @@ BUGS: list[Mutant] = [
         ),
         Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, source.queue)"),
     ),
+    bug(
+        "ordered lock: claims ignore the order",
+        Change(f"{STORE}/jobs/limited.py", "if each.id in too_early:", "if False:"),
+    ),
     bug("pause: claims ignore it", Change(SHARED, "WHERE p.queue = :queue)", "WHERE p.queue = :queue AND 1 = 0)")),
     bug(
         "expiry: a retry never expires",

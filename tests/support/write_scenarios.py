@@ -185,6 +185,18 @@ def limited_jobs(s: Scene) -> None:
 
 
 @scenario
+def ordered_jobs(s: Scene) -> None:
+    @s.job(lock="a", ordered=True)
+    def event() -> None: ...
+
+    first, _, last = event.using(delay="1h").enqueue(), event.enqueue(), event.enqueue()
+    s.drain()
+    s.t.jobs.cancel(first.id)
+    s.drain()
+    assert s.state(last.id) == "succeeded"
+
+
+@scenario
 def debounce_and_expiry(s: Scene) -> None:
     @s.job()
     def index(version: int) -> None:

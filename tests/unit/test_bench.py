@@ -79,7 +79,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
             )
         ),
         ("idle", {}),
-        *(("kinds", {"kind": kind}) for kind in ("plain", "transactional", "locked")),
+        *(("kinds", {"kind": kind}) for kind in ("plain", "transactional", "locked", "ordered")),
         ("memory", {"jobs": 5000}),
         ("schedules", {}),
         ("steps", {"library": "rowlock"}),

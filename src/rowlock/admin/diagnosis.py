@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from difflib import get_close_matches
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 
 from sqlalchemy.engine import Connection
@@ -22,7 +22,16 @@ from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.counts import MAX_ROWS, REST, survey
 from rowlock.store.admin.failures import FailureSummary, failures
-from rowlock.store.admin.stalled import MAX_FOUND, DueVersion, due_versions, held_locks, overruns, parked_jobs
+from rowlock.store.admin.stalled import (
+    MAX_FOUND,
+    DueVersion,
+    all_wait_for_their_turn,
+    due_versions,
+    has_ordered_jobs,
+    held_locks,
+    overruns,
+    parked_jobs,
+)
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
 from rowlock.store.sql_context import database_now
@@ -174,13 +183,27 @@ class Diagnosis:
                 count=due,
             )
         elif name in self._served and oldest is not None and self._older(oldest, self._max_wait):
-            summary = f"Queue {name!r} is behind: {self._due(queue)}"
-            yield Problem(ProblemKind.BACKLOG, summary, self._why_behind(queue), command, count=due)
+            yield self._overdue(queue, command)
         elif due and oldest is None and name in self._served and name not in self._by_job:
             # Rows without `run_at` have no age, so only the lack of attempts can show that they are stuck.
             summary = f"Queue {name!r} has reported no attempts for 15 min, although {self._due(queue)}"
             advice = "If this lasts, check the workers' logs, and whether another session has locked the rows."
             yield Problem(ProblemKind.BACKLOG, summary, advice, command, needs_attention=False, count=due)
+
+    def _overdue(self, queue: QueueInfo, command: tuple[str, ...]) -> Problem:
+        """Describe a served queue whose oldest due job has exceeded the maximum wait."""
+        name, due = queue.name, queue.pending.due
+        may_be_ordered = not queue.table and self._has_ordered_jobs
+        if may_be_ordered and all_wait_for_their_turn(self._conn, self._db, name, self._now - self._max_wait):
+            summary = f"Ordered jobs in queue {name!r} wait for their turn: {self._due(queue)}"
+            advice = f"More workers won't help. `{self._db.program} jobs explain` names the job that one waits for."
+            return Problem(ProblemKind.OUT_OF_TURN, summary, advice, command, needs_attention=False, count=due)
+        summary = f"Queue {name!r} is behind: {self._due(queue)}"
+        return Problem(ProblemKind.BACKLOG, summary, self._why_behind(queue), command, count=due)
+
+    @cached_property
+    def _has_ordered_jobs(self) -> bool:
+        return has_ordered_jobs(self._conn, self._db)
 
     def _why_behind(self, queue: QueueInfo) -> str:
         causes, slots = Counter[str](), self.slots[queue.name]

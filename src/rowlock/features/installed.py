@@ -5,6 +5,7 @@ from __future__ import annotations
 from rowlock.features.batches.feature import BatchesFeature
 from rowlock.features.debounce.feature import DebounceFeature
 from rowlock.features.expiry.feature import ExpiryFeature
+from rowlock.features.order.feature import OrderFeature
 from rowlock.features.progress.feature import ProgressFeature
 from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.features.results.feature import ResultsFeature
@@ -21,6 +22,7 @@ FEATURES: tuple[StoreFeature, ...] = (
     StepsFeature(),
     DebounceFeature(),
     BatchesFeature(),
+    OrderFeature(),  # after those that can end a job, so that one round of a drain releases its successor
     RetentionFeature(),
     QueueTablesFeature(),
 )

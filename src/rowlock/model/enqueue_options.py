@@ -124,6 +124,8 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     debounce_max_ms: int | None = None
     has_new_key: bool = False
     """Whether no job has had the key, so that the insert needn't look for a duplicate first."""
+    ordered: bool = False
+    """Whether the job starts only after the older ordered jobs with its lock have ended."""
 
     def expires_at(self, enqueued_at: datetime) -> datetime | None:
         """Return when the job expires if it is enqueued at this time, or None for never."""

@@ -482,7 +482,7 @@ class ConfiguredJob(Generic[P, H]):
             request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
         if job._lock_template is not None or job.limit is not None:
             lock, limit = job._limits_of(payload)
-            request = msgspec.structs.replace(request, lock=lock, limit=limit)
+            request = msgspec.structs.replace(request, lock=lock, limit=limit, ordered=job.ordered)
         return msgspec.structs.replace(request, **self._fields) if self._fields else request
 
     def _prepare_many(
@@ -566,6 +566,8 @@ class Job(ConfiguredJob[P, H]):
         self._own_schedule: Any = schedule
         """The validated schedule, with its `catch_up`, `catch_up_max` and `overlap`. None if the job has none."""
         self._lock_template: Template | None = policy.lock
+        self.ordered: bool = policy.ordered
+        """Whether the jobs with one lock run in the order of their enqueues."""
         self.limit: str | None = policy.limit
         """The name of the job's limit."""
         self._read_codecs = read_codecs

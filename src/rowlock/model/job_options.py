@@ -84,6 +84,11 @@ class DeclareOptions(TypedDict, total=False):
 
     Jobs with the same lock run one at a time.
     """
+    ordered: bool
+    """Start only after every older job with this option and the same lock has ended. Needs `lock`.
+
+    A job keeps its place while it waits, for example for a retry. A dead, blocked or cancelled one lets the next run.
+    """
     limit: str | None
     """The name of an `app.limit(…)`, which says how many jobs run at once or start in a window of time."""
     executor: Literal["thread", "process"] | None
@@ -144,6 +149,7 @@ class Policy:
     dedupe_for: timedelta
     expires: timedelta | None
     lock: Template | None
+    ordered: bool
     limit: str | None
 
 
@@ -155,6 +161,9 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
     Raises `DeclarationError`.
     """
     given = Options(options, known, where=job)
+    ordered = given.flag("ordered")
+    if ordered and given.get("lock") is None:
+        raise DeclarationError(f'{job}: ordered=True needs a lock. Add one, such as lock="customer:{{customer}}".')
     return Policy(
         attempt_limits=AttemptLimits.read(options, job),
         soft_timeout=given.read("soft_timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX),
@@ -174,6 +183,7 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
         dedupe_for=given.read("dedupe_for", check_span, timedelta(0), low=timedelta(0), high=DEDUPE_MAX),
         expires=given.read("expires", check_span, None, low=MILLISECOND, high=MAX_DELAY),
         lock=given.read("lock", Template, None),
+        ordered=ordered,
         limit=given.read("limit", check_text, None, high=NAME_MAX),
     )
 

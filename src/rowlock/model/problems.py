@@ -31,6 +31,8 @@ class ProblemKind(StrEnum):
     """An old transaction, a replication slot or a standby keeps PostgreSQL's vacuum from removing dead rows."""
     OVERRUN = "overrun"
     """Jobs still run after their timeout. Their next attempts wait until they have ended."""
+    OUT_OF_TURN = "out_of_turn"
+    """The only jobs of a queue that have waited too long are ordered ones, which wait for an older job."""
     HELD_LOCK = "held_lock"
     """A job has held its lock for a long time, and others wait for it."""
     FULL_LIMIT = "full_limit"

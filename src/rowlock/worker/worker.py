@@ -15,8 +15,10 @@ from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.jobs import limited
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.background_service import NoProgress, Service
+from rowlock.worker.claim.producer import Claimer
 from rowlock.worker.claim.transaction_slots import WriterClaimer
 from rowlock.worker.connection_budget import needs_of
 from rowlock.worker.consumer import Consumer, consumers_of
@@ -43,6 +45,8 @@ FLUSH_S = 5.0
 # How long `drain` waits for the database to write its settlements.
 DRAIN_FLUSH_S = 60.0
 # How often `until_idle` and `_watch` check.
+MAX_DRAIN_CLAIMS = 100
+"""How many claims in a row a drain spends on parking jobs that can't start."""
 IDLE_CHECK_S = 0.25
 
 
@@ -457,12 +461,24 @@ class Worker:
                     break
                 if slots.batch_size is not None:
                     slots.limit_batch_size(limit - claimed)
-                # Poll first, so that the claim knows whether the last handler enqueued jobs with a lock or a limit.
-                await producer.claimer.peek()
                 with suppress(NoProgress):  # the job is requeued, and the next drain runs it
-                    claimed += await producer.claimer.claim(1)
+                    claimed += await _claim_one(producer.claimer)
                 await slots.until(lambda slots=slots: slots.open <= 0)
                 await asyncio.wait_for(db_worker.flush(), DRAIN_FLUSH_S)
                 if isinstance(producer.claimer, WriterClaimer):
                     producer.claimer.writer.skip_gap()
         return claimed
+
+
+async def _claim_one(claimer: Claimer) -> int:
+    """Claim for one slot in a drain, which ends when no record can start. Return how many were started."""
+    for _ in range(MAX_DRAIN_CLAIMS):
+        # Poll first, so that the claim knows whether the last handler enqueued jobs with a lock or a limit.
+        seen = await claimer.peek()
+        began_at = monotonic()
+        started = await claimer.claim(1)
+        # A claim can run out of time while it parks jobs, before it reaches one that can start.
+        ran_out_of_time = seen.limited and monotonic() - began_at >= limited.MAX_CLAIM_S
+        if started or not ran_out_of_time:
+            return started
+    return 0

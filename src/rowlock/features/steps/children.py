@@ -10,7 +10,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import ArgumentError, StepError
-from rowlock.features.steps import sql
+from rowlock.features.steps import ordered_locks, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.rows import Checkpoint, Child, Children
 from rowlock.model.batched import batched
@@ -26,7 +26,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import of_call
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested
-from rowlock.store.jobs.enqueue import write_in_transaction
+from rowlock.store.jobs.enqueue import check_order, write_in_transaction
 from rowlock.store.jobs.sagas import IS_CLOSED
 from rowlock.store.sql_context import now_in_sql
 from rowlock.store.types import Claimed, as_str, uncached
@@ -74,9 +74,10 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
     """Write a batch, its jobs and the parent's checkpoint together. Raises `LeaseLost` or `StepError`."""
     with db.transaction(conn):
         batch = new_batch(conn, db, parent.id, parent.job)
-        requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
-        for job, request in calls:
-            requests.setdefault(job, []).append(msgspec.structs.replace(request, batch=batch))
+        try:
+            requests = _requests(conn, parent.id, batch, calls)
+        except ArgumentError as error:
+            raise StepError(f"Step {step.name!r}: {error}") from None
         results = write_in_transaction(conn, db, requests)
         numbers = {job: number for number, job in enumerate(requests)}
         remaining = {job: iter(of_job) for job, of_job in results.items()}
@@ -89,6 +90,20 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
         step = step._replace(value=Children([job.name for job in numbers], children, {}).encode(), batch=batch.id)
         sql.save(conn, db, parent, step)  # last, because its lock delays the renewal of the lease
     return Started(step, requests, results)
+
+
+def _requests(conn: Connection, parent: int, batch: Batch, calls: Calls) -> dict[Job[Any, Any], list[EnqueueRequest]]:
+    """Return the calls by job, as members of `batch`. Raises `ArgumentError` if an ordered lock forbids them."""
+    turn = ordered_locks.turn_of(conn, parent) if any(job.ordered for job, _ in calls) else None
+    requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
+    for job, request in calls:
+        member = msgspec.structs.replace(request, batch=batch)
+        if turn is not None:
+            ordered_locks.check(job, member, turn)
+            member = ordered_locks.in_workflows_turn(member)
+        requests.setdefault(job, []).append(member)
+    check_order(requests)
+    return requests
 
 
 def new_batch(conn: Connection, db: Database, parent: int, job: str) -> Batch:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from datetime import date, timedelta
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
 from rowlock.errors import RowlockError, StepError
-from rowlock.features.steps import children, sql
+from rowlock.features.steps import children, ordered_locks, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, own
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, StoredCall, key_of
 from rowlock.model.durations import MAX_DELAY
-from rowlock.model.job import Call
+from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.job import Call, Job
 from rowlock.model.outcomes import Snooze
 from rowlock.model.steps import POINT, AddCompensation, CancelAfter, DropCompensation, Marker, Patched, PointOfNoReturn
 from rowlock.model.validation import check_span, shown
@@ -62,6 +63,8 @@ class Marking:
                 return
             yield from journal.go_on(name, kind, self._caught)
         job, request = call.job, self._app._events.enqueuing(call)
+        if request.ordered:
+            yield from self._check_ordered_lock(job, request)
         # Without `dedupe_for`, or the compensation of an earlier run would count for this one.
         value = StoredCall(job.name, job._names, job.max_attempts, job._timeout_ms, 0, request).encode()
         journal.check_size(name, value)
@@ -83,6 +86,15 @@ class Marking:
             raise StepError(f"Compensation {self._name!r} can't expire. Remove `expires` from it, and from its job.")
         if record.key is not None and call._request.key == record.key and record.job in call.job._names:
             raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
+
+    def _check_ordered_lock(self, job: Job[Any, Any], request: EnqueueRequest) -> Operation[None]:
+        turn: str | None = yield own(lambda conn: ordered_locks.turn_of(conn, self._journal.record.id))
+        if turn is None:
+            return
+        try:
+            ordered_locks.check(job, request, turn)
+        except RowlockError as error:
+            raise StepError(f"Compensation {self._name!r} can't be added. {error}") from None
 
     def _check_same(self, stored: StoredCall, call: Call) -> None:
         arguments = [msgspec.json.decode(each.payload) for each in (stored.request, call._request)]

@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import table_of
 from rowlock.store.sql_context import SqlContext, savepoint
-from rowlock.store.types import READY, uncached
+from rowlock.store.types import OUT_OF_TURN, READY, uncached
 
 
 class Blocker(NamedTuple):
@@ -45,7 +45,7 @@ def first_overdue(conn: Connection, db: SqlContext, queue: str, before: datetime
     due = f"{table_of(db, State.PENDING)} AND queue = :queue AND run_at <= :before"
     sources = {
         f"{due} AND wait_key = '{READY}' ORDER BY priority, run_at, id": False,
-        f"{due} AND wait_key <> '{READY}' ORDER BY wait_key, priority, run_at, id": True,
+        f"{due} AND wait_key NOT IN ('{READY}', '{OUT_OF_TURN}') ORDER BY wait_key, priority, run_at, id": True,
         f"{table_of(db, State.RUNNING)} AND queue = :queue AND lease_expires_at <= :before": False,
     }
     params = {"queue": queue, "before": db.dialect.to_db(before)}

@@ -65,12 +65,16 @@ class Rerun(RunAgain):
         if dry_run or not planned.ids:
             return planned
         copies: dict[int, int] = {}
-        for policy, group in groupby(self._read(conn, planned.ids), self._policy):
+        for (policy, _), group in groupby(self._read(conn, planned.ids), self._insert_of):
             originals = list(group)
             results = insert_jobs(conn, self.db, policy, [_copy(each) for each in originals])
             for original, enqueued in zip(originals, results, strict=True):
                 (copies if enqueued.created else planned.conflicts)[original.id] = enqueued.id
         return planned._replace(ids=list(copies), new_ids=tuple(copies.values()))
+
+    def _insert_of(self, row: Any) -> tuple[InsertPolicy, int | None]:
+        """Return what the jobs of one insert share. An ordered job gets its own, because an insert sorts by key."""
+        return self._policy(row), row.id if row.ordered else None
 
     def _policy(self, row: Any) -> InsertPolicy:
         names = self.names(row)
@@ -82,7 +86,7 @@ class Rerun(RunAgain):
         dialect = self.db.dialect
         strings = ", ".join(f"{dialect.raw(name)} AS {dialect.quoted(name)}" for name in _STRINGS)
         statement = (
-            f"SELECT id, priority, max_attempts, timeout_ms, {strings} FROM rowlock_job"
+            f"SELECT id, priority, max_attempts, timeout_ms, ordered, {strings} FROM rowlock_job"
             f" WHERE id {dialect.in_ids(ids)} ORDER BY id"
         )
         return [
@@ -103,4 +107,5 @@ def _copy(row: Any) -> EnqueueRequest:
         headers=row.headers,
         lock=row.lock_name,
         limit=row.limit_name,
+        ordered=bool(row.ordered),
     )

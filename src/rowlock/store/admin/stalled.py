@@ -18,10 +18,11 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.counts import name_or_rest, table_of
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import turns
 from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import LIMITED, JobVersion, as_str
+from rowlock.store.types import LIMITED, OUT_OF_TURN, JobVersion, as_str
 
 MAX_FOUND = 5
 """The maximum number of locks or versions that are returned."""
@@ -102,7 +103,9 @@ def held_locks(
     if not holders:
         return []
     # Also count jobs that aren't on a wait list yet. Only a claim parks them, and a full worker doesn't claim.
-    unparked = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
+    unlisted = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
+    if has_ordered_jobs(conn, db):
+        unlisted = sum((_due_by_lock(conn, db, queue, OUT_OF_TURN, now) for queue in queues), unlisted)
     c, lists = schema.wait_list.c, dict[str, list[tuple[str, str]]]()
     held = select(schema.job.c.lock_name).where(text("state = 'running'"))  # a literal, for the index
     for some in batched(sorted(queues), db.dialect.max_batch):
@@ -113,12 +116,28 @@ def held_locks(
     found: list[HeldLock] = []
     for row in holders:
         parked = sum(_due_by_lock(conn, db, queue, key, now).total() for queue, key in lists.get(row.lock_name, ()))
-        if waiting := parked + unparked[row.lock_name]:
+        if waiting := parked + unlisted[row.lock_name]:
             held, since_step = (now - (db.dialect.from_db(at) or now) for at in (row.claimed_at, row.since))
             found.append(HeldLock(row.id, row.job, held, from_ms(row.timeout_ms), waiting, since_step))
         if len(found) == MAX_FOUND:
             break
     return found
+
+
+def has_ordered_jobs(conn: Connection, db: SqlContext) -> bool:
+    """Return whether any job with an ordered lock is unfinished."""
+    return bool(fetch(conn, text(f"SELECT o.id {turns.ordered_jobs(db)} LIMIT 1")))
+
+
+def all_wait_for_their_turn(conn: Connection, db: SqlContext, queue: str, due_before: datetime) -> bool:
+    """Return whether each of a queue's jobs that was due before this time waits for an older job of its lock."""
+    # The wait key alone can't tell, because such a job is on its lock's wait list while an older one runs.
+    statement = text(f"""
+SELECT t.id FROM rowlock_job t {db.dialect.due_hint}
+ WHERE t.state = 'pending' AND t.queue = :queue AND t.wait_key <> '{OUT_OF_TURN}' AND t.run_at < :before
+   AND (t.ordered IS NULL OR t.lock_name IS NULL OR t.id = {turns.id_in_line(db)})
+ ORDER BY t.wait_key, t.priority, t.run_at LIMIT 1""")
+    return not fetch(conn, statement, {"queue": queue, "before": db.dialect.to_db(due_before)})
 
 
 def parked_jobs(conn: Connection, db: SqlContext, now: datetime, keep: int | None = None) -> list[Parked]:

@@ -29,6 +29,7 @@ from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.driver import direct
 from rowlock.store.types import (
     HOLD_IS_KNOWN,
+    IS_ORDERED,
     LIMITED,
     READY,
     Candidate,
@@ -39,6 +40,7 @@ from rowlock.store.types import (
     IndexHints,
     JobVersion,
     Level,
+    OrderedIndex,
     Signals,
     Source,
     claim_order,
@@ -68,6 +70,10 @@ class Dialect(ABC):
     version_hint: ClassVar[str] = ""
     """The index hint of `jobs_of_version`."""
     index_hints: ClassVar[IndexHints] = IndexHints()
+    # With `=`, PostgreSQL could find the lowest id through the primary key, and so read the whole history.
+    ordered_index: ClassVar[OrderedIndex] = OrderedIndex(
+        "lock_name", IS_ORDERED, same_lock="o.lock_name BETWEEN t.lock_name AND t.lock_name"
+    )
     row_locks: ClassVar[bool] = True
     """Whether the database has row locks and SKIP LOCKED."""
 

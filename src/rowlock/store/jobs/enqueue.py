@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import TransactionConflict
+from rowlock.errors import ArgumentError, TransactionConflict
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.model.job_options import InsertPolicy
@@ -38,6 +38,7 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
     `operation.run`, and any error with which a feature rejects the enqueue.
     """
     _check_expiry(db, requests)
+    check_order(requests)
     jobs = _by_job(requests)
     feature_writes = _feature_writes(db, jobs.values())
     if caller is not None:
@@ -119,6 +120,26 @@ def _check_expiry(db: Database, requests: Requests) -> None:
         for request in of_job:
             if request.expires is not None:  # the host's clock only refuses a call; it never sets a stored time
                 request.check_expiry(job.name, db.clock.host_now())
+
+
+def check_order(requests: Requests) -> None:
+    """Raise `ArgumentError` if the ids of calls with one ordered lock might not follow the order of the calls.
+
+    Inserts are sorted by job name and by key, so that two of them can't deadlock.
+    """
+    sort_keys: dict[str, tuple[str, str | None]] = {}
+    for job, of_job in requests.items():
+        if not job.ordered:
+            continue
+        for request in of_job:
+            if not request.ordered or request.lock is None:
+                continue
+            sort_key = job.name, request.key
+            if sort_keys.setdefault(request.lock, sort_key) != sort_key:
+                raise ArgumentError(
+                    f"Job {job.name!r} is ordered, and calls with the same lock can't keep their order in one insert "
+                    "if their keys or their jobs differ. Enqueue these calls one after the other."
+                )
 
 
 def _join_unchecked(db: Database, jobs: _ByJob) -> Operation[Results]:

@@ -95,6 +95,7 @@ class Insertion:
                 lock_name=each.lock,
                 limit_name=each.limit,
                 batch_id=None if each.batch is None else each.batch.id,
+                ordered=1 if each.ordered else None,
             )
             for number, each in enumerate(requests)
         ]

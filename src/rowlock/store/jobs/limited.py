@@ -1,7 +1,8 @@
 """Claim jobs that have a lock or a limit.
 
 One transaction at a time, in all workers together, holds the limit lock and counts the capacity (`capacity.py`). Jobs
-that can't start are parked (`wait_lists.py`), so that they don't crowd the front of the queue.
+that can't start are parked (`wait_lists.py`), so that they don't crowd the front of the queue. So are ordered jobs that
+must wait for an older one (`turns.py`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
 from rowlock.store.driver import direct
+from rowlock.store.jobs import turns
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.wait_lists import WaitList, WaitLists, delete_if_empty
@@ -78,6 +80,8 @@ class _Choice(NamedTuple):
     """The jobs that can't start, and aren't on a wait list yet."""
     misplaced: list[Candidate]
     """The jobs on a limit's wait list that are now held up only by their lock."""
+    out_of_turn: list[Candidate]
+    """The ordered jobs that could start, but must wait for an older job."""
     plain: int
     """The number of slots to leave for jobs without a lock or a limit."""
 
@@ -93,9 +97,18 @@ class _Claim:
         """Jobs that are skipped because another transaction has locked their rows."""
         self._read_ahead = Counter[str]()
         """For each wait list, how many more jobs to read than can start."""
+        self._started_ordered = list[int]()
+        """The ordered jobs that this has claimed."""
 
     def run(self, limit: int) -> list[Claimed]:
-        """Claim at most `limit` jobs. Each round reads the front of the queue, and claims or parks its jobs."""
+        """Claim at most `limit` jobs."""
+        claimed = self._fill_slots(limit)
+        if self._started_ordered:  # last, because any round may have parked a successor
+            turns.release_successors(self._conn, self._db, self._started_ordered)
+        return claimed
+
+    def _fill_slots(self, limit: int) -> list[Claimed]:
+        """Return the claimed jobs. Each round reads the front of the queue, and claims or parks its jobs."""
         claimed: list[Claimed] = []
         lists = self._lists.take_turn()
         window = limit + 2 * MAX_BLOCKED
@@ -110,7 +123,8 @@ class _Claim:
 
             if len(claimed) >= limit or monotonic() > deadline:
                 return claimed
-            if choice.misplaced or len(taken) < len(choice.chosen):
+            has_shortened_a_list = choice.misplaced or any(each.wait_key != LIMITED for each in choice.out_of_turn)
+            if has_shortened_a_list or len(taken) < len(choice.chosen):
                 continue  # try other jobs for the unfilled slots
             if not is_crowded:  # no other job is due
                 return claimed
@@ -142,11 +156,16 @@ class _Claim:
         Stop at a job that must move to another wait list, because the jobs behind it may not have been read yet.
         """
         self._capacity.look_up({each.limit_name for each in front})
-        chosen, blocked, plain = list[Candidate](), list[Candidate](), 0
+        too_early = self._ids_out_of_turn(front)
+        chosen, blocked, out_of_turn = list[Candidate](), list[Candidate](), list[Candidate]()
+        plain = 0
         for each in front:
             if len(chosen) + plain >= limit:
                 break
             if each.id in self._locked or each.suspicion > self._suspects.max_suspicion:
+                continue
+            if each.id in too_early:
+                out_of_turn.append(each)
                 continue
             if each.wait_key == READY:
                 plain += 1
@@ -155,16 +174,22 @@ class _Claim:
                 chosen.append(each)
             elif self._lists.is_misplaced(each):
                 rest = front[front.index(each) :]
-                return _Choice(chosen, blocked, list(filter(self._lists.is_misplaced, rest)), plain)
+                return _Choice(chosen, blocked, list(filter(self._lists.is_misplaced, rest)), out_of_turn, plain)
             else:
                 if each.wait_key == LIMITED:
                     blocked.append(each)
                 continue
             self._suspects = self._suspects.after([each.suspicion])
-        return _Choice(chosen, blocked, [], plain)
+        return _Choice(chosen, blocked, [], out_of_turn, plain)
+
+    def _ids_out_of_turn(self, front: Sequence[Candidate]) -> set[int]:
+        """Return the jobs that only an older job keeps from starting. The others needn't be checked yet."""
+        ordered = [each for each in front if each.ordered and each.lock_name is not None]
+        with_capacity = [each for each in ordered if self._capacity.left(each.lock_name, each.limit_name)]
+        return turns.out_of_turn(self._conn, self._db, with_capacity) if with_capacity else set()
 
     def _park(self, choice: _Choice) -> None:
-        """Move the jobs that can't start to their wait lists."""
+        """Move the jobs that can't start out of the front of the queue."""
         blocked = choice.blocked
         if choice.chosen and len(blocked) <= MAX_BLOCKED:  # rereading a few blocked jobs is cheaper than parking them
             blocked = [each for each in blocked if self._lists.needs_reservation(each)]
@@ -173,6 +198,10 @@ class _Claim:
             self._read_further(each.wait_key)
             if each.id in skipped:
                 self._locked.add(each.id)
+        if choice.out_of_turn:
+            self._locked |= turns.park(self._conn, self._db, [each.id for each in choice.out_of_turn])
+            for each in choice.out_of_turn:
+                self._read_further(each.wait_key)
 
     def _read_further(self, wait_key: str) -> None:
         """Read more of a wait list in the next round, because more jobs that can't start may follow."""
@@ -187,5 +216,6 @@ class _Claim:
         for id_ in by_id.keys() - {record.id for record in claimed}:
             self._locked.add(id_)
             self._capacity.take(by_id[id_].lock_name, by_id[id_].limit_name, -1)
+        self._started_ordered += [record.id for record in claimed if by_id[record.id].ordered]
         self._capacity.started(by_id[record.id].limit_name for record in claimed)
         return [record._replace(limited=True) for record in claimed]

@@ -108,7 +108,7 @@ def _address(page: PageContext, problem: Problem) -> str:
     match problem.kind:
         case ProblemKind.NO_WORKERS:
             return page.url("/workers")
-        case ProblemKind.UNSERVED_QUEUE | ProblemKind.BACKLOG if problem.table is None:
+        case ProblemKind.UNSERVED_QUEUE | ProblemKind.BACKLOG | ProblemKind.OUT_OF_TURN if problem.table is None:
             return page.url("/jobs", state="due", queue=problem.queue)
         case (
             ProblemKind.UNKNOWN_JOB

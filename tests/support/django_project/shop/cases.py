@@ -258,6 +258,14 @@ class Tasks(TestCase):  # contract: G1
         assert (record.key, record.lock_name, record.progress.done) == ("doc:7", "doc:7", 1)
         assert (record.max_attempts, record.timeout.total_seconds()) == (3, 3_600)
 
+    def test_ordered_lock(self):  # contract: F7
+        first = tasks.revise.using(delay="1h").enqueue(7)
+        second = tasks.revise.using(priority=10).enqueue(7)
+        assert drain() == 0
+        advance(hours=2)
+        assert drain(limit=1) == 1
+        assert [app.jobs.get(int(each.id)).state for each in (first, second)] == ["succeeded", "pending"]
+
     def test_options_by_name(self):
         tasks.third_party.enqueue()
         record = app.jobs.get(int(tasks.third_party.enqueue().id))

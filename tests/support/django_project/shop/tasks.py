@@ -118,6 +118,11 @@ def index(doc, version=0):
     return version
 
 
+@task(lock="doc:{doc}", ordered=True)
+def revise(doc):
+    pass
+
+
 def with_client(function):
     @functools.wraps(function)
     def wrapper(*args, loud=False, **kwargs):

@@ -52,7 +52,7 @@ class SQLiteEnqueue(DialectPart, EnqueueHooks):
                 row.nonce,
                 at,
                 row.expires_at and to_text(row.expires_at),
-                *((row.lock_name, row.limit_name, row.wait_key, row.batch_id) if extras else ()),
+                *((row.lock_name, row.limit_name, row.wait_key, row.batch_id, row.ordered) if extras else ()),
             )
             for row in rows
         ]

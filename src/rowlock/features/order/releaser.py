@@ -1,0 +1,39 @@
+"""The background service that releases ordered jobs whose predecessor has ended without a claim."""
+
+from __future__ import annotations
+
+from rowlock.features.order import sql
+from rowlock.store.probes import Probe
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import ServiceContext
+
+PASS_PAUSE_S = 2.0
+PAGE_PAUSE_S = 0.1
+
+
+class Releaser(Service):
+    """A service that checks the oldest job of every ordered lock, in passes that are 2 s apart."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context.db, context.health("releaser"))
+        self._wake = context.wake
+        self._after: sql.LockName = sql.START
+
+    async def work(self) -> float:
+        """Check one page of locks. Return the seconds until the next."""
+        page = await self.query(self.db.arun_if_due(sql.release_first_jobs, self._after))
+        self._after = page.after
+        if page.queues:
+            self._wake(page.queues)
+        return PASS_PAUSE_S if page.after == sql.START else PAGE_PAUSE_S
+
+    def probe(self) -> Probe:
+        """Return the query for any unfinished ordered job."""
+        return Probe([sql.any_ordered(self.db)])
+
+    async def catch_up(self) -> None:
+        """Check all locks."""
+        self._after = sql.START
+        await self.work()
+        while self._after != sql.START:
+            await self.work()

@@ -1,0 +1,360 @@
+"""Jobs with `ordered=True` and the same lock run in the order of their enqueues (F7, F8)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Context, Dead, JobGroup, Retry, Snooze
+from rowlock.errors import ArgumentError, DeclarationError, StepError
+from rowlock.features.order import sql as order_sql
+from rowlock.model.suspects import Admit
+from rowlock.store import schema
+from rowlock.store.jobs import limited
+from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.types import LIMITED, OUT_OF_TURN, JobVersion
+from rowlock.store.workers import write_alive
+from rowlock.testing import TestApp
+from support.databases import Database
+from support.jobtable import JobTable
+from support.shop import Shop
+
+pytestmark = pytest.mark.usefixtures("unhurried_claims")
+
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F7: SQLite has one writer, and no row locks")
+
+
+class Events(Shop):
+    """Jobs that note their name when they succeed. Unless a call names another, all have the lock "a"."""
+
+    def __init__(self, t: TestApp, engine: sa.Engine) -> None:
+        super().__init__(t, engine)
+        self.started: set[str] = set()
+        t.app.queue("other")
+
+        def act(ctx: Context, name: str, does: str = "", lock: str | None = "a") -> None:
+            is_first_start = name not in self.started
+            self.started.add(name)
+            outcomes = {"retry": Retry(delay=60), "snooze": Snooze(60), "die": Dead("no")}
+            if does in outcomes and is_first_start:
+                raise outcomes[does]
+            if does == "sleep":
+                ctx.sleep("nap", 60)
+            if does in ("child", "grandchild"):
+                ctx.child("child", self.ordered.prepare(f"{name}c", "child" if does == "grandchild" else ""))
+            if does == "saga":
+                ctx.add_compensation("undo", self.ordered.prepare("undo"))
+                ctx.sleep("nap", "1d")
+            self.calls.append(name)
+
+        self.ordered = self.job(name="ordered", lock="{lock}", ordered=True)(act)
+        self.another = self.job(name="another", lock="{lock}", ordered=True)(act)
+        self.locked = self.job(name="locked", lock="{lock}")(act)
+        self.plain = self.job(name="plain")(act)
+
+    def line(self, does: str = "", *, first: Any = None, second: Any = None) -> list[int]:
+        """Enqueue the jobs 1, 2 and 3."""
+        made = [(first or self.ordered).enqueue("1", does), (second or self.ordered).enqueue("2")]
+        return [each.id for each in (*made, self.ordered.enqueue("3"))]
+
+    def drained(self, **later: float) -> str:
+        """Run what is due, and return all jobs that have succeeded so far."""
+        if later:
+            self.t.advance(**later)
+        self.t.drain()
+        return " ".join(self.calls)
+
+
+@pytest.fixture
+def e(app_factory: Callable[..., App], engine: sa.Engine) -> Iterator[Events]:
+    with TestApp(app_factory(JobGroup()), engine=engine, allow_failures=True) as t:
+        yield Events(t, engine)
+
+
+@pytest.fixture
+def table(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
+        yield made
+
+
+def add(table: JobTable, number: int = 1, lock: str = "a", **columns: Any) -> list[int]:
+    return table.add(number, **{"wait_key": LIMITED, "lock_name": lock, "ordered": 1, **columns})
+
+
+def take(table: JobTable, limit: int = 5) -> list[int]:
+    """Claim as a worker does, but without its background services."""
+    return [record.id for record in table.db.run(limited.claim, table.source(), limit, Admit.ALL)]
+
+
+# --- the order ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("does", ["retry", "snooze", "sleep"])
+def test_a_job_keeps_its_place_while_it_waits(e: Events, does: str) -> None:  # contract: F7
+    e.line(does)
+    e.ordered.enqueue("b", lock="b")
+    e.ordered.enqueue("unlocked", lock=None)
+    assert e.drained() == "b unlocked"
+    assert e.drained(minutes=2) == "b unlocked 1 2 3"
+
+
+@pytest.mark.parametrize("options", [{"delay": 60}, {"key": "k", "debounce": 60}], ids=["delay", "debounce"])
+def test_a_job_that_is_not_due_keeps_its_place(e: Events, options: dict[str, Any]) -> None:  # contract: F7
+    e.line(first=e.ordered.using(**options))
+    assert (e.drained(), e.drained(minutes=2)) == ("", "1 2 3")
+
+
+@pytest.mark.parametrize("how", ["priority", "queue", "job"])
+def test_no_job_overtakes(e: Events, how: str) -> None:  # contract: F7
+    jobs = {"priority": e.ordered.using(priority=0), "queue": e.ordered.using(queue="other"), "job": e.another}
+    e.line("retry", second=jobs[how])
+    assert (e.drained(), e.drained(minutes=2)) == ("", "1 2 3")
+
+
+def test_run_now_does_not_overtake(e: Events) -> None:  # contract: F7
+    first, second, _ = e.line(first=e.ordered.using(delay="1d"), second=e.ordered.using(delay="1d"))
+    e.t.jobs.run_now(second)
+    assert e.drained() == ""
+    e.t.jobs.run_now(first)
+    assert e.drained() == "1 2 3"
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("end", ["cancelled", "expired", "blocked"])
+def test_a_job_that_ends_without_a_claim_lets_the_next_one_run(e: Events, end: str) -> None:  # contract: F7
+    first, *_ = e.line("retry", first=e.ordered.using(expires=30))
+    assert e.drained() == ""
+    if end == "cancelled":
+        e.t.jobs.cancel(first)
+    elif end == "expired":
+        e.t.advance(40)
+    else:
+        e.execute(f"UPDATE rowlock_job SET state = 'blocked', finished_at = created_at WHERE id = {first}")
+    assert e.drained() == "2 3"
+
+
+def test_a_dead_job_lets_the_next_one_run_and_its_replay_goes_first(e: Events) -> None:  # contract: F7
+    first, *_ = e.line("die")
+    assert e.drained() == "2 3"
+    e.ordered.using(priority=0).enqueue("4")
+    e.t.jobs.replay(first)
+    assert e.drained() == "2 3 1 4"
+
+
+def test_a_job_without_the_option_neither_waits_nor_holds_up_others(e: Events) -> None:  # contract: F7
+    e.locked.using(delay="1d").enqueue("early")
+    e.line(first=e.ordered.using(delay=60), second=e.locked)
+    assert (e.drained(), e.drained(minutes=2)) == ("2", "2 1 3")
+
+
+def test_a_rerun_keeps_the_option_and_the_order(e: Events) -> None:  # contract: F7
+    for name in ("9", "10"):  # as keys, these sort the other way round
+        e.ordered.using(key=name).enqueue(name)
+    assert e.drained() == "9 10"
+    e.ordered.using(delay=60).enqueue("11")
+    e.t.jobs.rerun(job="ordered")
+    assert (e.drained(), e.drained(minutes=2)) == ("9 10", "9 10 11 9 10")
+
+
+def test_a_callback_takes_its_place_when_its_batch_ends(e: Events) -> None:  # contract: F7
+    with e.t.app.batch(then=e.ordered.prepare("callback")) as batch:
+        e.plain.using(batch=batch).enqueue("member")
+    e.ordered.using(delay=60).enqueue("1")
+    assert (e.drained(), e.drained(minutes=2)) == ("member", "member 1 callback")
+
+
+def test_a_drain_gets_past_more_jobs_than_one_claim_can_park(e: Events, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limited, "MAX_CLAIM_S", 0)
+    e.ordered.using(delay="1d").enqueue("first")
+    e.ordered.enqueue_many(["waits"] * 150)
+    e.ordered.enqueue("b", lock="b")
+    assert e.drained() == "b"
+
+
+def test_the_option_needs_a_lock() -> None:  # contract: F7
+    def handler() -> None: ...
+
+    with pytest.raises(DeclarationError, match="needs a lock"):
+        JobGroup().job(name="a", max_attempts=1, timeout=1, ordered=True)(handler)
+
+
+# --- enqueue_many -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.sql
+def test_enqueue_many_keeps_the_order_of_its_calls(e: Events) -> None:  # contract: F7
+    calls = [e.ordered.using(priority=20 - n, timeout=n).prepare(str(n)) for n in range(8, 12)]
+    others = [e.another.using(key=lock, delay="1d").prepare("later", lock=lock) for lock in "bc"]
+    e.t.app.enqueue_many([*calls, *others, e.locked.using(key="k", delay="1d").prepare("later")])
+    assert e.drained() == "8 9 10 11"
+
+
+@pytest.mark.parametrize("what", ["keys", "one key", "jobs"])
+def test_enqueue_many_refuses_calls_that_it_would_sort(e: Events, what: str) -> None:  # contract: F7
+    first, second = {
+        "keys": (e.ordered.using(key="9"), e.ordered.using(key="10")),
+        "one key": (e.ordered, e.ordered.using(key="10")),
+        "jobs": (e.ordered, e.another),
+    }[what]
+    with pytest.raises(ArgumentError, match="one after the other"):
+        e.t.app.enqueue_many([first.prepare("9"), second.prepare("10")])
+    assert e.count("rowlock_job") == 0
+
+
+# --- workflows ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize(("does", "order"), [("grandchild", "1cc 1c 1 2 3"), ("child", "1c 1 2 3")])
+def test_descendants_with_the_same_lock_run_in_their_workflows_turn(e: Events, does: str, order: str) -> None:
+    # contract: F8
+    e.line(does)
+    assert e.drained() == order
+
+
+def test_a_compensation_runs_in_its_sagas_turn(e: Events) -> None:  # contract: F8
+    saga, *_ = e.line("saga")
+    assert e.drained() == ""
+    e.t.jobs.cancel(saga)
+    assert e.drained() == "undo 2 3"
+
+
+@pytest.mark.parametrize("through", ["grandchild", "child", "compensation"])
+@pytest.mark.parametrize(
+    ("options", "reason"), [({"lock": "b"}, "another ordered lock"), ({"key": "k"}, "can't have a key")]
+)
+def test_a_descendant_that_could_deadlock_is_refused(e: Events, through: str, options: Any, reason: str) -> None:
+    # contract: F8
+    call = e.ordered.using(**options).prepare("refused")
+
+    @e.job()
+    def between(ctx: Context) -> None:
+        ctx.child("child", call)
+
+    @e.job(lock="a", ordered=True)
+    def workflow(ctx: Context) -> None:
+        if through == "compensation":
+            ctx.add_compensation("undo", call)
+        else:
+            ctx.child("child", between.prepare() if through == "grandchild" else call)
+
+    workflow.enqueue()
+    e.drained()
+    error = e.t.failures[0].exception
+    assert (type(error), reason in str(error)) == (StepError, True)
+    assert e.count("rowlock_job WHERE job = 'ordered'") == 0
+
+
+def test_an_ordered_workflow_can_wait_for_a_lock_without_an_order(e: Events) -> None:  # contract: F8
+    @e.job(lock="a", ordered=True)
+    def workflow(ctx: Context) -> None:
+        ctx.child("child", e.locked.using(key="k").prepare("child", lock="b"))
+
+    made = workflow.enqueue()
+    assert (e.drained(), e.t.jobs.get(made.id).state) == ("child", "succeeded")
+
+
+def test_children_of_a_workflow_without_an_ordered_lock_wait_for_their_turn(e: Events) -> None:  # contract: F8
+    @e.job(lock="a")
+    def workflow(ctx: Context, mixes_jobs: bool) -> None:
+        ctx.children("both", [e.ordered.prepare("2", "retry"), (e.another if mixes_jobs else e.ordered).prepare("3")])
+
+    e.ordered.using(delay=60).enqueue("1")
+    workflow.enqueue_many([False, True])
+    assert (e.drained(), e.drained(minutes=2), e.drained(minutes=2)) == ("", "1", "1 2 3")
+    assert [type(each.exception) for each in e.t.failures] == [StepError]
+
+
+# --- claims -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.sql
+def test_a_claim_starts_one_job_of_a_lock_and_releases_the_next(table: JobTable) -> None:  # contract: F7
+    ids = [id_ for priority in (3, 2, 1) for id_ in add(table, priority=priority)]
+    for id_ in ids:
+        assert (take(table), take(table)) == ([id_], [])
+        table.change(id_, state="succeeded")
+
+
+def test_jobs_on_a_wait_list_make_way_for_an_older_one(table: JobTable) -> None:  # contract: F7
+    [holder] = add(table, ordered=None)
+    assert take(table) == [holder]
+    [first] = add(table, priority=200)
+    add(table, 30)
+    assert take(table) == []
+    table.change(holder, state="succeeded")
+    assert take(table, 1) == [first]
+
+
+@SERVERS
+def test_a_locked_row_neither_overtakes_nor_holds_up_other_locks(table: JobTable, engine: sa.Engine) -> None:
+    # contract: F7
+    first, second, _ = add(table, 3)
+    [other] = add(table, lock="b")
+    with engine.begin() as conn:
+        for id_ in (first, second):
+            conn.exec_driver_sql(f"SELECT id FROM rowlock_job WHERE id = {id_} FOR UPDATE")
+        assert take(table, 1) == [other]
+    assert take(table) == [first]
+
+
+@SERVERS
+def test_a_late_commit_is_overtaken_and_then_goes_first(table: JobTable, engine: sa.Engine) -> None:  # contract: F7
+    [sample] = add(table, lock="sample", state="succeeded")
+    with engine.begin() as conn:
+        row = {**table.row(sample)._asdict(), "lock_name": "a", "state": "pending", "finished_at": None}
+        del row["id"]
+        [late] = conn.execute(schema.job.insert().values(row)).inserted_primary_key
+        second, _ = add(table, 2, priority=0)
+        assert take(table) == [second]
+    table.change(second, state="succeeded")
+    assert take(table) == [late]
+
+
+@pytest.mark.sql
+def test_a_pass_releases_only_the_first_job_of_each_lock(table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: F7
+    monkeypatch.setattr(order_sql, "PAGE", 3)
+    lengths = {"a": 7, "B": 1, "b": 2, "b ": 2, "é": 1}
+    firsts = [add(table, number, lock, wait_key=OUT_OF_TURN)[0] for lock, number in lengths.items()]
+    after, pages = order_sql.START, 0
+    while not pages or after != order_sql.START:
+        after, pages = table.db.run(order_sql.release_first_jobs, after).after, pages + 1
+    assert [row.id for row in table.rows() if row.wait_key == LIMITED] == firsts
+    assert pages == 3
+
+
+# --- operators ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.sql
+def test_status_and_explain_tell_a_turn_from_a_backlog(e: Events) -> None:  # contract: F7, H4, O8
+    first, second, third = e.line(first=e.ordered.using(delay="1d"))
+    assert e.drained() == ""
+    e.t.advance(hours=1)
+    unparked = e.ordered.enqueue("4").id
+    store = e.t.app.databases["default"]
+
+    def problems() -> list[tuple[str, bool]]:
+        e.t.advance(hours=1)
+        store.run(
+            announce, {JobVersion(job.name, job._parameters.fingerprint) for job in e.t.app.declared_jobs.values()}
+        )
+        store.run(write_alive, "other:1", "0.1.0", {"default": 1})
+        return [(each.kind, each.needs_attention) for each in e.t.app.status().problems]
+
+    assert problems() == [("out_of_turn", False)]
+    for id_ in (second, third, unparked):
+        why = e.t.jobs.explain(id_)
+        assert (why.reason, why.facts["first"]) == ("out_of_turn", first)
+
+    # A job that could start is a backlog, whether it is plain, locked, or first in its line.
+    for job, lock in ((e.plain, "a"), (e.locked, "a"), (e.ordered, "b"), (e.ordered, None)):
+        made = job.enqueue("could start", lock=lock)
+        assert problems() == [("backlog", True)]
+        assert e.t.jobs.explain(made.id).reason != "out_of_turn"
+        e.t.jobs.cancel(made.id)
