@@ -249,6 +249,23 @@ def test_a_descendant_that_could_deadlock_is_refused(e: Events, through: str, op
     assert e.count("rowlock_job WHERE job = 'ordered'") == 0
 
 
+@pytest.mark.sql
+@pytest.mark.parametrize("ordered", [True, False])
+def test_an_ordered_job_can_not_join_the_children_of_an_ordered_workflow(e: Events, ordered: bool) -> None:
+    # contract: F8
+    @e.job()
+    def child(ctx: Context) -> None:
+        e.ordered.using(batch=ctx.batch).enqueue("added")
+
+    @e.job(lock="a", ordered=ordered)
+    def workflow(ctx: Context) -> None:
+        ctx.child("child", child.prepare())
+
+    workflow.enqueue()
+    assert e.drained() == ("" if ordered else "added")
+    assert [type(each.exception) for each in e.t.failures] == ([ArgumentError] if ordered else [])
+
+
 def test_an_ordered_workflow_can_wait_for_a_lock_without_an_order(e: Events) -> None:  # contract: F8
     @e.job(lock="a", ordered=True)
     def workflow(ctx: Context) -> None:

@@ -10,13 +10,13 @@ from sqlalchemy import ColumnElement, Table, and_, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.steps import continuation, inspection, outstanding, sql, waking
+from rowlock.features.steps import continuation, inspection, ordered_locks, outstanding, sql, waking
 from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT, START
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.store.feature import Attached
+from rowlock.store.feature import Attached, EnqueueWrites, NewJobs
 from rowlock.store.sql_context import SqlContext
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.registry import KnownVersions
@@ -32,6 +32,14 @@ class StepsFeature(Feature):
     name = "steps"
     row_formats = (ROW_FORMAT, SIGNAL_FORMAT)
     tables = {schema.step: None, schema.signal: None}  # deleted with their job
+
+    @override
+    def enqueue_writes(self, db: SqlContext, jobs: NewJobs) -> EnqueueWrites | None:
+        ordered = [each for _, requests in jobs for each in requests if each.ordered and each.lock is not None]
+        if not ordered:
+            return None
+        batch_ids = {each.batch.id for each in ordered if each.batch is not None}
+        return ordered_locks.CheckBatches(batch_ids) if batch_ids else None
 
     @override
     def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:

@@ -7,15 +7,18 @@ because two workflows could each have the turn that the other's child needs.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import ArgumentError
-from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
+from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 
 _LOCK_AND_PARENT = text("""
@@ -56,3 +59,23 @@ def check(job: Job[Any, Any], request: EnqueueRequest, turn: str) -> None:
 def in_workflows_turn(request: EnqueueRequest) -> EnqueueRequest:
     """Return a call that still takes its lock, but doesn't wait for older jobs."""
     return msgspec.structs.replace(request, ordered=False)
+
+
+@dataclass(frozen=True)
+class CheckBatches:
+    """The check of an enqueue that adds ordered jobs to batches. A parent waits for its child's `ctx.batch`."""
+
+    batch_ids: set[int]
+
+    def before_insert(self, conn: Connection) -> None:
+        """Raise `ArgumentError` if a workflow with an ordered lock waits for one of the batches."""
+        for batch_id in sorted(self.batch_ids):
+            parent = conn.scalar(select(schema.batch.c.parent_id).where(schema.batch.c.id == batch_id))
+            if parent is not None and turn_of(conn, parent) is not None:
+                raise ArgumentError(
+                    f"An ordered job can't join batch {batch_id}, because a workflow with an ordered lock waits for "
+                    "that batch. They could wait for each other forever. Use ctx.child, or remove batch=."
+                )
+
+    def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
+        """Write nothing."""
