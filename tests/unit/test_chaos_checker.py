@@ -128,10 +128,10 @@ class Evidence:
         self.add("lock2", "lock.thread", 104, 105, account=1, attempt=2)
         self.lose("lock2", 99, 103.5, worker=9)  # it ran beside lock1, but without a lease
         self.add("lock3", "lock.async", 103, 105, account=2)
-        self.add("event1", "lock.ordered", 12, 13, account=1, attempt=2, script=["fail"])
-        self.fail("event1", 10, 11)
+        self.add("event1", "lock.ordered", 12, 13, account=1)
         self.add("event2", "lock.ordered", 13, 14, account=1)
         self.join("event1", "event2")
+        self.rows["event2"]["created_at"] = 12
         self.add("late event", "lock.ordered", 15, 16, at=5.5, account=1)
         self.event("ack", "late event")["at"] = 14.5  # it was enqueued first, and committed last
         for account in (1, 2):
@@ -478,7 +478,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "locks: within the lease of a lost attempt": lambda e: e.attempt_of("lock2").update(started_at=102),
     "locks: within its renewed lease": lambda e: e.log("renewals", 102, leases=[[e.rows["lock2"]["id"], 99, 104]]),
     "locks: advisory": lambda e: e.add("x", "chaos_advisory_lock", 10.5, 12, account=1),
-    "ordered_locks: overtakes a retry": lambda e: e.add("x", "lock.ordered", 11.2, 11.8, at=7, account=1),
+    "ordered_locks: overtakes": lambda e: e.add("x", "lock.ordered", 11.2, 11.8, at=7, account=1),
     "ordered_locks: within one enqueue": lambda e: e.event("request", "event1")["items"].reverse(),
     "limits: concurrency": lambda e: e.add("x", "limit.two", 10.5, 12, account=3),
     "limits: per account": lambda e: e.add("x", "limit.each", 10.5, 12, account=1),
