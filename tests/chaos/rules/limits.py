@@ -18,7 +18,7 @@ def locks(h: History) -> Cases:
         yield from at_most(1, intervals(held), f"the advisory lock of account {account}")
 
 
-@rule("ordered jobs that had to wait for an older one")
+@rule("ordered jobs that had to wait for an older one", minimum=3, under_fault=1)
 def ordered_locks(h: History) -> Cases:
     """No ordered job was claimed before the older ones with its lock had ended"""
     # A replayed job has ended more than once, and the tables have only its last end.
