@@ -221,16 +221,16 @@ def cancel_or_request(
     to_lock = [id for id, state in states.items() if force or state != State.RUNNING]
     locked = _rows(conn, db, to_lock, lock=True)
     matches = _matches_now(conn, db, filter, states, locked)
-    # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
-    busy = [id for id in matches - locked.keys() if states[id] in ACTIVE]
+    # Running jobs get a request. So does a pending job that another transaction has locked, maybe to claim it.
+    unlocked = [id for id in matches - locked.keys() if states[id] in ACTIVE]
     if force:
         # Without the lock, `force` can't take back a point of no return, so its request would be discarded.
-        refused = dict.fromkeys(_refusals(conn, db, _rows(conn, db, busy)), _BUSY)
+        refused = dict.fromkeys(_refusals(conn, db, _rows(conn, db, unlocked)), _BUSY)
     else:
         refused = _refusals(conn, db, locked)
     allowed = matches - refused.keys()
 
-    changed = {id: State.RUNNING for id in busy if id in allowed}
+    changed = {id: State.RUNNING for id in unlocked if id in allowed}
     changed |= _change_locked(conn, db, [row for row in locked.values() if row.id in allowed], force=force)
     freed_keys = {id: locked[id].key for id, state in changed.items() if state is State.CANCELLED}
     remember(conn, db, freed_keys)

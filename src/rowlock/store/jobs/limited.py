@@ -126,9 +126,9 @@ class _Claim:
             has_shortened_a_list = choice.misplaced or any(each.wait_key != LIMITED for each in choice.out_of_turn)
             if has_shortened_a_list or len(taken) < len(choice.chosen):
                 continue  # try other jobs for the unfilled slots
-            if not is_crowded:  # no other job is due
+            if not is_crowded:  # every limited job that isn't parked has been read
                 return claimed
-            if choice.plain:  # don't keep those waiting while a crowd is parked
+            if choice.plain:  # plain jobs are due, so don't delay them by parking a crowd
                 return claimed
             window = CROWDED_WINDOW
 

@@ -80,7 +80,7 @@ class _Plan(NamedTuple):
     to_compensate: Sequence[Settlement] = ()
     """The settlements of sagas that give up. They don't end yet, but begin their compensations."""
     cancelled: Collection[int] = ()
-    """The jobs that a cancel request ends, whatever their attempts' outcomes were."""
+    """The jobs that become cancelled because of a cancel request."""
     requeued: Collection[int] = ()
     """The jobs that become pending instead of cancelled, because they have passed their point of no return."""
 
@@ -90,6 +90,7 @@ def _read_cancels_and_sagas(
 ) -> tuple[set[int], dict[int, str]]:
     """Return the jobs that have a cancel request, and the `compensation` of each saga that may end now.
 
+    A request doesn't count if the settlement `_is_decided`.
     Delete the requests that came after a point of no return, because they can never take effect.
     """
     requested = _cancelled(conn, db, [s.id for s in unfinished if not _is_decided(s)])

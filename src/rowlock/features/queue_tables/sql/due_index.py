@@ -77,42 +77,46 @@ class DueIndex:
             return None
         due_ranges = self._due_ranges(db, self._run_at)
         while True:
-            known_levels = self._levels
-            spans = [Span((*level, due), order, self._index) for level in self._level_ranges() for due in due_ranges]
+            known_levels = self._levels  # read once, because another thread's poll can replace it
+            level_ranges = self._level_ranges(known_levels)
+            spans = [Span((*level, due), order, self._index) for level in level_ranges for due in due_ranges]
             # Any due row is enough, but without ORDER BY the database may scan the whole table to find one.
             row_probes = [
                 self._first(db, sa.literal_column("1"), *conditions, *span.where, order=order[:-1]) for span in spans
             ]
-            answers = self._probe(conn, [*row_probes, *self._level_probes(db, order)])
+            answers = self._probe(conn, [*row_probes, *self._level_probes(db, order, known_levels)])
             due_rows, levels = answers[: len(spans)], answers[len(spans) :]
 
-            self._levels = tuple(sorted(set(levels) - {None}))
-            if len(self._levels) > MAX_LEVELS:
+            found_levels = tuple(sorted(set(levels) - {None}))
+            if len(found_levels) > MAX_LEVELS:
                 self._levels, self._order = (), ()  # from now on, act as if there were no index
                 return None
-            if not set(self._levels).issubset(known_levels):
+            self._levels = found_levels
+            if not set(found_levels).issubset(known_levels):
                 continue  # no span has covered the new priority, and more priorities may follow it
             found = [span for span, row in zip(spans, due_rows, strict=True) if row is not None]
             self._seen = monotonic(), found
             return found
 
-    def _level_ranges(self) -> list[tuple[ColumnElement[bool], ...]]:
+    def _level_ranges(self, levels: Sequence[Any]) -> list[tuple[ColumnElement[bool], ...]]:
         """Return the conditions for each known priority, in claim order. A table without priorities is one range."""
         priority = self._priority
         if priority is None:
             return [()]
-        ranges: list[tuple[ColumnElement[bool], ...]] = [(priority == level,) for level in self._levels]
+        ranges: list[tuple[ColumnElement[bool], ...]] = [(priority == level,) for level in levels]
         if priority.nullable:
             ranges.insert(0, (priority.is_(None),))
         return ranges
 
-    def _level_probes(self, db: SqlContext, order: Sequence[ColumnElement[Any]]) -> list[ColumnElement[Any]]:
+    def _level_probes(
+        self, db: SqlContext, order: Sequence[ColumnElement[Any]], levels: Sequence[Any]
+    ) -> list[ColumnElement[Any]]:
         """Return subqueries for the smallest priority of the open rows, and for the next one after each known one."""
         priority = self._priority
         if priority is None:
             return []
         up_to_priority = order[:-2]  # without `run_at` and the id
-        starts = [priority.is_not(None), *(priority > level for level in self._levels)]
+        starts = [priority.is_not(None), *(priority > level for level in levels)]
         return [self._first(db, priority, *self._open, start, order=up_to_priority) for start in starts]
 
     def _probe(self, conn: Connection, probes: Sequence[ColumnElement[Any]]) -> Sequence[Any]:

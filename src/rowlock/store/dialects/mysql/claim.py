@@ -44,7 +44,7 @@ class _Locked(NamedTuple):
     """The result of a claim's first round trip."""
 
     last: Any
-    """The last candidate that it has read, or None if the queue has fewer jobs."""
+    """The pending job at the end of the window, or None if the queue is shorter than that."""
     due: Sequence[Any]
     """The rows of the due jobs that it has locked."""
     held: set[int]

@@ -394,7 +394,7 @@ class Supervisor:
             self._schedule_restart(process, code)
 
     def _clean_up_after(self, process: Process, code: int) -> None:
-        """End what a process has left running, and pass on its jobs and its duty to report the queue sizes."""
+        """Pass on a process's jobs and its duty to report the queue sizes. After a crash, kill its subprocesses."""
         is_planned = code == 0 and process.is_leaving
         if not is_planned:
             process.kill()  # kill leftover subprocesses before their jobs are retried
