@@ -57,7 +57,6 @@ async def test_the_retry_waits_for_the_handler_and_status_says_so(live: Live) ->
     async with live.worker():
         id_ = job.enqueue().id
         await hanging.overran()
-        await wait_until_async(live.app.workers.list)  # its first heartbeat can come after its first job
         assert not live.app.status().problems
         live.change(id_, timeout_ms=1)  # `time_out` has moved only the worker's deadline
         await wait_until_async(lambda: live.app.status().problems)

@@ -341,7 +341,6 @@ def work(ctx: Context) -> None:
     kit.module.work.enqueue()
     worker = kit.start()
     [begun] = kit.wait_for("start")
-    wait_until(kit.module.app.workers.list)  # without a heartbeat, the next worker would wait for the lease
     worker.kill()
     wait_until(lambda: is_gone(begun.pid), 5, kit.story)
     kit.start()  # on the same machine: it doesn't wait for the lease

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from support.kill import KillKit, Worker
+from support.kill import KillKit
 from support.waiting import wait_until
 
 SOURCE = """
@@ -33,11 +33,6 @@ def order(ctx: Context) -> list[int]:
 """
 
 
-def kill(kit: KillKit, worker: Worker) -> None:
-    wait_until(kit.module.app.workers.list)  # without a heartbeat, the next worker would wait for the lease
-    worker.kill()
-
-
 @pytest.mark.sql("postgresql")
 @pytest.mark.databases("postgresql", "sqlite", reason="U4: test_steps.py runs the same statements on MySQL and MariaDB")
 @pytest.mark.parametrize("executor", ["thread", pytest.param("process", marks=pytest.mark.slow)])
@@ -50,7 +45,7 @@ def test_a_job_that_is_killed_in_a_transaction_goes_on_there(
     id = module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("in the transaction")
-    kill(kit, worker)
+    worker.kill()
     kit.release("in the transaction")
     kit.start()
     wait_until(lambda: module.app.jobs.explain(id).facts.get("signal") == "go", what=kit.story)
@@ -148,7 +143,7 @@ def test_a_saga_whose_only_attempt_ends_compensates_only_after_a_cancel(
         jobs.cancel(id)
     elif how == "kill":
         kit.wait_for("charging")
-        kill(kit, worker)
+        worker.kill()
         kit.start()
     if how != "cancel":
         wait_until(lambda: jobs.get(id).state == "dead", what=kit.story)
@@ -187,7 +182,7 @@ def test_compensations_go_on_in_order_after_a_kill(
     jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("refunding")
-    kill(kit, worker)
+    worker.kill()
     assert (jobs.get(id).state, kit.effects("release")) == ("pending", [])
     kit.start()
     wait_until(lambda: jobs.get(id).compensation == "done", what=kit.story)
@@ -219,7 +214,7 @@ def test_the_point_of_no_return_outlasts_a_kill_and_an_early_return(
     jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("shipping")
-    kill(kit, worker)
+    worker.kill()
     assert jobs.cancel(job="order").refused == 1
     kit.start()
     wait_until(lambda: jobs.get(id).error_class == "rowlock.errors.StepError", what=kit.story)
@@ -252,7 +247,7 @@ def test_a_step_that_a_kill_repeats_has_the_same_idempotency_key(
     id = kit.module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("charging")
-    kill(kit, worker)
+    worker.kill()
     kit.start()
     assert len(kit.effects(kit.module.order.wait_result(id, timeout=60))) == 2
 
@@ -280,7 +275,7 @@ def test_a_deadline_outlasts_a_kill(kill_kit: Callable[..., KillKit], dialect: s
     jobs, id = kit.module.app.jobs, kit.module.order.enqueue().id
     worker = kit.start()
     kit.wait_for("timed")
-    kill(kit, worker)
+    worker.kill()
     kit.start()
     wait_until(lambda: jobs.get(id).state == "cancelled", what=kit.story)
     assert (jobs.get(id).error_category, len(kit.effects("refund"))) == ("missed_deadline", 1)

@@ -11,7 +11,6 @@ import sqlalchemy as sa
 from support import pages
 from support.kill import KillKit
 from support.races import in_background
-from support.waiting import wait_until
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/write-jobs/workflow-recipes.md"
 
@@ -35,7 +34,6 @@ def test_a_request_counts_once(
     ask = getattr(kit.module, function)
     id = kit.module.auction.enqueue().id if function == "raise_bid" else 7
     worker = kit.start()
-    wait_until(kit.module.app.workers.list)  # without a heartbeat, the next worker would wait for the lease
 
     first = in_background(lambda: ask(id, "first", 300))
     kit.wait_for("halfway")
