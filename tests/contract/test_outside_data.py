@@ -179,6 +179,22 @@ def test_forwarded_headers_dont_pass_for_an_adapters(shop: Shop) -> None:
     assert "Task real" in visitor.text(f"/jobs/{task}")
 
 
+@only_logic
+@pytest.mark.parametrize("by_hook", [False, True])
+def test_a_forwarded_header_doesnt_pass_for_a_scheduled_time(shop: Shop, by_hook: bool) -> None:
+    forwarded = {"rowlock-scheduled-at": "1999-01-01T00:00:00Z", "accept-language": "de"}
+
+    @shop.job()
+    def bill(ctx: Context) -> None:
+        shop.calls += [ctx.run_at, ctx.headers]
+
+    if by_hook:
+        shop.t.app.before_enqueue(lambda _job, headers: headers.update(forwarded))
+    bill.using(headers=None if by_hook else forwarded).enqueue()
+    shop.t.drain()
+    assert shop.calls == [shop.t.now, {"accept-language": "de"}]
+
+
 # --- what a row can do ----------------------------------------------------------------------------------------------
 
 

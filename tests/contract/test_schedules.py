@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import time
@@ -973,7 +974,9 @@ def test_a_run_keeps_its_scheduled_time(app_factory: Callable[..., App], engine:
         assert {run_at.tzinfo for run_at, _ in seen} == {UTC}
 
         for odd in ({"rowlock-scheduled-at": "never"}, {"about": "rowlock-scheduled-at"}):
-            bill.using(headers=odd).enqueue()
+            id = bill.enqueue().id
+            with engine.begin() as conn:
+                conn.execute(schema.job.update().where(schema.job.c.id == id).values(headers=json.dumps(odd)))
             case.drain()
             assert seen[-1] == (case.now, odd)
 

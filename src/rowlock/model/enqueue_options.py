@@ -53,6 +53,8 @@ OWN_HEADER_PREFIX = "rowlock-"
 """The start of the names of the headers that Rowlock's adapters write."""
 TASK_HEADER = "rowlock-task"
 """The header with the id of another library's task. Each try of such a task is a job whose key begins with that id."""
+SCHEDULED_HEADER = "rowlock-scheduled-at"
+"""The header with the time for which a schedule has enqueued a job. Only a schedule can set it."""
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -194,7 +196,7 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
     if (batch := options.get("batch")) is not None:
         fields["batch"] = _batch(batch)
     if (headers := options.get("headers")) is not None:
-        fields["headers"] = headers_text(headers)
+        fields["headers"] = _callers_headers(headers)
     return fields
 
 
@@ -281,10 +283,16 @@ def _batch(value: object) -> Batch:
 
 def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
     """Return a copy of the request with other headers. Raises ArgumentError."""
-    return msgspec.structs.replace(request, headers=headers_text(headers))
+    return msgspec.structs.replace(request, headers=_callers_headers(headers))
 
 
-def headers_text(value: object) -> str | None:
+def _callers_headers(value: object) -> str | None:
     """Validate the headers. Return JSON, or None without headers. Raises ArgumentError."""
     headers = check_headers(value, what="headers")
-    return json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None
+    headers.pop(SCHEDULED_HEADER, None)  # a program may pass on an HTTP request's, whose sender would set `ctx.run_at`
+    return headers_text(headers) if headers else None
+
+
+def headers_text(headers: Mapping[str, str]) -> str:
+    """Return headers as they are stored."""
+    return json.dumps(headers, ensure_ascii=False, separators=(",", ":"))

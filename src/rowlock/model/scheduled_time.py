@@ -11,14 +11,13 @@ from datetime import datetime
 import msgspec
 
 from rowlock.model.context import headers_of
-from rowlock.model.enqueue_options import EnqueueRequest
-
-HEADER = "rowlock-scheduled-at"
+from rowlock.model.enqueue_options import SCHEDULED_HEADER, EnqueueRequest
 
 
 def with_scheduled_time(request: EnqueueRequest, at: datetime) -> EnqueueRequest:
     """Return a copy of the request for the run at this time. The header doesn't count towards the user's limits."""
-    headers = {**headers_of(request.headers), HEADER: at.isoformat()}  # msgspec refuses freezegun's `datetime`
+    # msgspec refuses freezegun's `datetime`
+    headers = {**headers_of(request.headers), SCHEDULED_HEADER: at.isoformat()}
     return msgspec.structs.replace(request, run_at=at, headers=msgspec.json.encode(headers).decode())
 
 
@@ -27,10 +26,10 @@ def split_scheduled_time(stored: str | None) -> tuple[datetime | None, Mapping[s
 
     Handlers get only the others, because they may pass their headers on to jobs that no schedule has enqueued.
     """
-    if stored is None or HEADER not in str(stored):  # spare other jobs the parsing
+    if stored is None or SCHEDULED_HEADER not in str(stored):  # spare other jobs the parsing
         return None, stored
     headers = dict(headers_of(stored))
     try:
-        return datetime.fromisoformat(headers.pop(HEADER)), headers
+        return datetime.fromisoformat(headers.pop(SCHEDULED_HEADER)), headers
     except (KeyError, ValueError):  # damaged headers don't fail an attempt
         return None, stored

@@ -293,9 +293,7 @@ def _conditions_of(conn: Connection, db: SqlContext, filter: Filter, name: str) 
 def _has_header(db: SqlContext, header: str) -> ColumnElement[bool]:
     """Look for the header's JSON text. With JSON functions, one damaged row would fail the whole query."""
     name, _, value = header.partition("=")
-    stored = headers_text({name: value})
-    assert stored is not None
-    entry = stored[1:-1]
+    entry = headers_text({name: value})[1:-1]
     # Without the character before it, the entry could begin at an escaped quote inside another header's name.
     return or_(*(db.dialect.contains_exactly("headers", before + entry) for before in "{,"))
 
