@@ -58,4 +58,4 @@ def test_an_order_that_cant_ship_within_thirty_days_is_refunded(rowlock_test: Te
     fulfil.using(key="order:7").signal(approval, Decision(approved=True, by="ada"))
     rowlock_test.advance(days=30)  # no worker has run meanwhile
     rowlock_test.drain()
-    assert (rowlock_test.jobs.get(order).error_category, booked(rowlock_test)) == ("missed_deadline", [500, -500])
+    assert (rowlock_test.jobs.get(order).category, booked(rowlock_test)) == ("missed_deadline", [500, -500])

@@ -267,7 +267,7 @@ def backoff(r: Round) -> None:
         job = r.postponed(id, attempt)
         attempt, since = job.attempt, job.claimed_at.timestamp()
         r.expect_due(f"the backoff of attempt {attempt}", job, HOUR * min(3, 2 ** (attempt - 1)), since, jitter=0.1)
-        r.expect("the failure", (job.error_category, "ConnectionRefusedError" in job.error_class), ("failed", True))
+        r.expect("the failure", (job.category, "ConnectionRefusedError" in job.error_class), ("failed", True))
     stored = repr([job, r.jobs.attempts(id)])
     r.expect("whether the exception's text is stored", spot_jobs.SECRET in stored, False)
     r.held("a backoff", job)
@@ -328,7 +328,7 @@ def closed_gates(r: Round) -> None:
     ids = [each.id for each in r.app.enqueue_many([r.job("lowered").prepare("return", r.name)] * 3)]
     r.held("a rate that an operator has set to 1", *map(r.jobs.get, ids), allowed=1)
     job = r.ended(expiring)
-    r.expect("an expired job", (str(job.state), job.error_category, job.attempt), ("cancelled", "expired", 0))
+    r.expect("an expired job", (str(job.state), job.category, job.attempt), ("cancelled", "expired", 0))
 
 
 @check
@@ -425,7 +425,7 @@ def endings(r: Round) -> None:
     ids = {(name, action): r.job(name).enqueue(action).id for name, action in wanted}
     for which, id in ids.items():
         job = r.until_job(id, "ends", lambda job: job.run_at > datetime.now(UTC) + timedelta(minutes=1))
-        r.expect(f"the end of {which}", (str(job.state), job.error_category), wanted[which])
+        r.expect(f"the end of {which}", (str(job.state), job.category), wanted[which])
     reasons = [r.jobs.get(ids["act", action]).error_summary for action in ("dead", "safe")]
     r.expect("the stored reasons", reasons, ["a reason", "a safe text"])
     result = r.app.declared_jobs["spot.act"].result
@@ -488,7 +488,7 @@ def arguments(r: Round) -> None:
         id = r.job("act", connection=connection).enqueue().id
         connection.execute(stored.update().where(stored.c.id == id).values(payload="[1"))
     job = r.ended(id)
-    r.expect("a job with a broken payload", (str(job.state), job.error_category), ("blocked", "corrupt_payload"))
+    r.expect("a job with a broken payload", (str(job.state), job.category), ("blocked", "corrupt_payload"))
     r.kept("an operator, because it is blocked", id)
 
 

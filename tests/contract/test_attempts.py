@@ -97,7 +97,7 @@ async def test_an_async_handler_is_cancelled_at_its_deadline_with_a_reason(make:
         record = await live.ended(slow.enqueue())
     told = (True, StopReason.TIMEOUT)
     assert seen == [(1, "start"), told, (1, "end"), (2, "start"), told, (2, "end")]
-    assert (record.state, record.attempt, record.error_category) == ("dead", 2, "timed_out")
+    assert (record.state, record.attempt, record.category) == ("dead", 2, "timed_out")
     assert [event.outcome for event in live.told("settled")] == ["timed_out", "timed_out"]
 
 
@@ -129,7 +129,7 @@ async def test_a_late_success_counts_as_a_timeout(make: Callable[..., Live]) -> 
     async with live.worker():
         for job in (swallows, snoozes, thread):
             record = await live.ended(job.enqueue())
-            assert (record.state, record.error_category, record.attempt) == ("dead", "timed_out", 1), job.name
+            assert (record.state, record.category, record.attempt) == ("dead", "timed_out", 1), job.name
     assert [event.outcome for event in live.told("settled")] == ["timed_out"] * 3
 
 
@@ -163,8 +163,8 @@ async def test_an_overrun_last_attempt_is_settled_and_keeps_its_slot(
 
     async with live.worker():
         first = job.enqueue()
-        record = await live.until(first, lambda record: record.error_category)
-        assert (record.state, record.error_category, record.attempt) == ("dead", "timed_out", 1)
+        record = await live.until(first, lambda record: record.category)
+        assert (record.state, record.category, record.attempt) == ("dead", "timed_out", 1)
         assert not live.told("lost")
         assert not signals["let go"].is_set
         await wait_until_async(lambda: live.app.health()["counters"]["settled"] == {"timed_out": 1})
@@ -246,7 +246,7 @@ async def test_nothing_that_a_handler_raises_ends_the_worker(make: Callable[...,
             expected[job.enqueue().id] = f"{job.name}: {error!r}"
         for id_, what in expected.items():
             record = await live.ended(id_)
-            assert (record.state, record.error_category) == ("dead", "failed"), what
+            assert (record.state, record.category) == ("dead", "failed"), what
             assert record.error_summary is None
         assert (await live.ended(behind.enqueue())).state == "succeeded"
         assert live.app.health()["status"] == "ok"
@@ -287,7 +287,7 @@ async def test_a_cancellation_that_the_library_did_not_send_is_a_failure_of_the_
     async with live.worker():
         for job in failing:
             record = await live.ended(job.enqueue())
-            assert (record.state, record.error_category) == ("dead", "failed"), job.name
+            assert (record.state, record.category) == ("dead", "failed"), job.name
         assert record.error_class == "TimeoutError"
         assert (await live.ended(fine.enqueue())).state == "succeeded"
 

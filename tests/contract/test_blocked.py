@@ -272,4 +272,4 @@ async def test_jobs_with_undecodable_names_are_blocked(database: Database, app_f
     async with app.worker():
         await wait_until_async(lambda: len(blocked) == 2 and app.jobs.get(ids[2]).state == "succeeded")
         assert app.health()["status"] == "ok"
-    assert [app.jobs.get(id_).error_category for id_ in ids[:2]] == ["unknown_job"] * 2
+    assert [app.jobs.get(id_).category for id_ in ids[:2]] == ["unknown_job"] * 2

@@ -325,7 +325,7 @@ def test_an_expired_task_is_revoked(shop: Shop, receive):
     with shop.worker(), pytest.raises(TaskRevokedError, match="expired"):
         get(task.apply_async((1,), countdown=3_600, expires=0.01))
     assert [each["expired"] for each in revoked] == [True]
-    assert [(job.state, job.error_category, job.attempt) for job in shop.jobs()] == [("cancelled", "expired", 0)]
+    assert [(job.state, job.category, job.attempt) for job in shop.jobs()] == [("cancelled", "expired", 0)]
 
 
 @on_sqlite
@@ -335,7 +335,7 @@ def test_a_task_that_celerys_worker_discards_is_cancelled(shop: Shop):
     state.revoked.add(result.id)  # as from --statedb
     with shop.worker():
         shop.idle()
-    assert [(job.state, job.error_category) for job in shop.jobs()] == [("cancelled", "cancelled")]
+    assert [(job.state, job.category) for job in shop.jobs()] == [("cancelled", "cancelled")]
 
 
 @on_sqlite
@@ -348,7 +348,7 @@ def test_reject(shop: Shop):
     with shop.worker():
         picky.delay()
         shop.idle()
-    assert [job.error_category for job in shop.jobs()] == ["retried", "rejected"]
+    assert [job.category for job in shop.jobs()] == ["retried", "rejected"]
 
 
 @pytest.mark.sql
@@ -679,7 +679,7 @@ def test_a_task_that_exits_counts_as_a_crash(shop: Shop, error):
         result = leave.delay()
         shop.idle()
     assert (result.state, type(result.result), starts) == ("FAILURE", WorkerLostError, [1])
-    assert [job.error_category for job in shop.jobs()] == ["attempts_exhausted"]
+    assert [job.category for job in shop.jobs()] == ["attempts_exhausted"]
 
 
 @on_sqlite

@@ -276,7 +276,7 @@ def test_run_works_and_drains_and_shows_no_secret(
     plan = "): 4 slots for 'default', 4 slots for 'mail'; 3 jobs: doomed, mail, news.publish\n"
     assert f"/{database.parsed.database}{plan}" in worker.said
     dead = cli("jobs", "list", "--state", "dead", "--json").json["items"]
-    assert [(record["id"], record["error_category"], record["error_summary"]) for record in dead] == [
+    assert [(record["id"], record["category"], record["error_summary"]) for record in dead] == [
         (ids[3], "rejected", "no such article")
     ]
 

@@ -68,7 +68,7 @@ def test_a_huge_attempt_number_is_not_claimed_and_causes_no_error(case: Case, en
             connection.execute(schema.job.update().where(schema.job.c.id == id_).values(attempt=number))
     case.kit.drain()
     found = case.kit.jobs.get(spent)
-    assert (found.state, found.attempt, found.error_category) == (State.DEAD, attempt, "attempts_exhausted")
+    assert (found.state, found.attempt, found.category) == (State.DEAD, attempt, "attempts_exhausted")
     assert (case.kit.jobs.get(last).state, case.kit.jobs.get(last).attempt) == (State.DEAD, 100)
     assert case.kit.jobs.get(behind).run_at <= NOON + timedelta(seconds=300)
     assert case.ran == [last, behind]
@@ -146,7 +146,7 @@ def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: 
         made = (slow if kind == "sync" else aslow).enqueue()
         assert case.kit.drain() == 1
         found = case.kit.jobs.get(made.id)
-        assert (found.state, found.attempt, found.error_category) == (State.DEAD, 1, "timed_out")
+        assert (found.state, found.attempt, found.category) == (State.DEAD, 1, "timed_out")
         for _ in range(3):
             case.kit.advance(hours=1)
             assert case.kit.drain() == 0

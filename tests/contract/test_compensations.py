@@ -89,7 +89,7 @@ class Sagas:
     def end(self, id: int, rounds: int = 1) -> tuple[Any, ...]:
         self.shop.run(id, rounds)
         job = self.jobs.get(id)
-        return job.state, job.error_category, job.compensation
+        return job.state, job.category, job.compensation
 
     def stuck(self) -> tuple[int, int]:
         """Return a cancelled saga whose refund is dead, and the refund's job."""
@@ -593,7 +593,7 @@ def test_a_point_in_a_child_or_before_a_compensation_is_a_step_error(sagas: Saga
     inner = sagas.declare(Context.point_of_no_return, name="inner")
     sagas.begin(lambda ctx: ctx.child("middle", inner.prepare()))
     sagas.begin(lambda ctx: (ctx.point_of_no_return(), ctx.add_compensation("x", sagas.undo.prepare("x"))), name="late")
-    dead = {job.job: job.compensation for job in sagas.jobs.list(error=STEP_ERROR).items}
+    dead = {job.job: job.compensation for job in sagas.jobs.list(error_class=STEP_ERROR).items}
     assert dead == {"inner": "outstanding", "late": "past_point"}
 
 

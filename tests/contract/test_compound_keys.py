@@ -469,7 +469,7 @@ def test_each_failure_of_one_settlement_keeps_its_own_error(table: JobTable) -> 
     for lease, error in leases.items():
         [it], job = table.db.run(failed_attempts.last_of, lease.id, 9), table.row(lease.id)
         delay_ms = (job.run_at - NOON).total_seconds() * 1000
-        assert (it.outcome, it.error_category, it.error_class, it.error_location, it.error_text, delay_ms) == error
+        assert (it.outcome, it.category, it.error_class, it.error_location, it.error_text, delay_ms) == error
         assert (job.error_category, job.error_class, job.error_summary) == (*error[1:3], error[4])
 
 
@@ -479,7 +479,7 @@ def test_counts_have_a_group_for_each_key(table: JobTable, app: App) -> None:
     groups = neighbours(("a", "b"), ("dead", "blocked"), ("failed", "timed_out"), ("A", "B"))
     for job, state, category, error_class in groups:
         table.dead(queue=job, job=job, state=state, error_category=category, error_class=error_class)
-    assert sorted((it.job, it.state, it.error_category, it.error_class) for it in run(failures)) == sorted(groups)
+    assert sorted((it.job, it.state, it.category, it.error_class) for it in run(failures)) == sorted(groups)
     assert {(it.queue, it.state): it.count for it in app.jobs.counts()} == Counter(each[:2] for each in groups)
 
     counts = {names: n for n, names in enumerate(NAMES_AND_KEYS, 1)}

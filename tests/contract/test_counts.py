@@ -163,7 +163,7 @@ def test_failures_are_grouped_by_job_and_error(app: App, table: JobTable) -> Non
     table.dead(job="film", state="blocked", error_category="unknown_job", finished_at=now - timedelta(hours=4))
     table.add(job="mail", error_class="Refused")
     found = app.jobs.failures()
-    assert [(each.job, each.state, each.error_category, each.error_class, each.count) for each in found] == [
+    assert [(each.job, each.state, each.category, each.error_class, each.count) for each in found] == [
         ("mail", "dead", "failed", "Bounced", 1),
         ("mail", "dead", "failed", "Refused", 3),
         ("film", "dead", "failed", "Refused", 1),

@@ -125,7 +125,7 @@ def test_records_by_state_filter_and_page(shop: App, ada: Visitor, table: JobTab
     assert f"a {id} due order:7" in ada.text("/jobs?state=pending&key=order:7&queue=billing")
     assert "No job matches" in ada.text("/jobs?key=order:8")
     assert "No job is running" in ada.text("/jobs?state=running")
-    first = ada.get("/jobs?state=dead&error=mail.Refused").text
+    first = ada.get("/jobs?state=dead&error_class=mail.Refused").text
     [older] = re.findall(r'href="([^"]*after=[^"]*)" rel="next"', first)
     second = ada.get(older.replace("&amp;", "&")).text
     assert (first.count('<tr id="record-'), second.count('<tr id="record-')) == (50, 5)
@@ -536,7 +536,7 @@ def test_a_preview_of_many_records_counts_those_that_match(
     taken, *_ = letters(shop, table, 5)
     table.change(taken, key="one")
     shop.declared_jobs["post"].using(key="one").enqueue("b")
-    path = "/change?action=replay&state=dead&error=mail.Refused"
+    path = "/change?action=replay&state=dead&error_class=mail.Refused"
     assert "Replay 4 jobs?" in ada.text(path)
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN", 3)
     assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long

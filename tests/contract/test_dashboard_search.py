@@ -76,7 +76,7 @@ def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> 
         name = "hit" if n % 11 < 4 else "miss"
         table.add(job=name, lock_name=name, error_class=name, state=("pending", "dead", "succeeded")[n % 3])
     filters: list[Any] = [{"search": "HIT", "state": each} for each in (None, "due", "dead", "succeeded")]
-    for filter in (*filters, {"job": "hit"}, {"state": "due", "lock": "hit"}, {"state": "due", "error": "hit"}):
+    for filter in (*filters, {"job": "hit"}, {"state": "due", "lock": "hit"}, {"state": "due", "error_class": "hit"}):
         for timeout, limit in ((0, 2), (0, 50), (600, 3)):
             pages = [app.jobs.list(timeout=timeout, limit=limit, **filter)]
             while pages[-1].next:

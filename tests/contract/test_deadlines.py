@@ -96,7 +96,7 @@ class Orders:
         self.wait(0, days - 1 / 64)
         assert (self.state(id), self.refunds) == ("pending", [])
         self.wait(1 / 64)
-        assert (self.state(id), self.jobs.get(id).error_category) == ("cancelled", "missed_deadline")
+        assert (self.state(id), self.jobs.get(id).category) == ("cancelled", "missed_deadline")
 
 
 @pytest.fixture
@@ -194,7 +194,7 @@ def test_a_childs_deadline_is_a_decision(orders: Orders) -> None:
 def test_it_doesnt_disturb_compensations_that_have_begun(orders: Orders) -> None:
     orders.refund = orders.refund.using(delay="9d")
     job = orders.jobs.get(orders.start("7d refund decline", 8, 1))
-    assert (job.state, job.error_category, orders.refunds) == ("dead", "rejected", [0])
+    assert (job.state, job.category, orders.refunds) == ("dead", "rejected", [0])
 
 
 def test_the_reason_outlasts_a_failed_compensation(orders: Orders) -> None:
@@ -205,7 +205,7 @@ def test_the_reason_outlasts_a_failed_compensation(orders: Orders) -> None:
     orders.jobs.replay(id)
     orders.wait(0)
     job = orders.jobs.get(id)
-    assert (job.state, job.error_category, orders.refunds) == ("cancelled", "missed_deadline", [0])
+    assert (job.state, job.category, orders.refunds) == ("cancelled", "missed_deadline", [0])
 
 
 def test_it_limits_an_async_wait_which_asyncio_timeout_doesnt(shop: Shop, orders: Orders) -> None:
@@ -275,7 +275,7 @@ def test_each_overdue_job_gets_its_own_ending(orders: Orders) -> None:
     orders.wait(0)
     ids.append(orders.order.using(expires="1d").enqueue("ship").id)
     orders.wait(7)
-    assert [orders.jobs.get(id).error_category for id in ids] == [None, "missed_deadline", "missed_deadline", "expired"]
+    assert [orders.jobs.get(id).category for id in ids] == [None, "missed_deadline", "missed_deadline", "expired"]
     orders.jobs.replay(state="dead", dry_run=True)
     assert orders.jobs.get(ids[0]).cancel_at == orders.t.now + timedelta(days=1)
 
@@ -284,7 +284,7 @@ def test_a_persons_cancel_after_the_deadline_is_a_cancel(orders: Orders) -> None
     orders.broken.add("reserve")
     orders.jobs.cancel(id := orders.start(SAGA, 9))
     orders.wait(0)
-    assert (orders.jobs.get(id).error_category, orders.refunds) == ("cancelled", [0])
+    assert (orders.jobs.get(id).category, orders.refunds) == ("cancelled", [0])
 
 
 @pytest.mark.parametrize("script", ["7d sleep:90d", "7d > signal"])
@@ -359,7 +359,7 @@ def test_each_scheduled_run_has_its_own(shop: Shop, orders: Orders) -> None:
         ctx.sleep("production", "90d")
 
     orders.wait(0, 1, 0.1, 0.9)
-    assert [each.error_category for each in orders.jobs.list().items] == [None, "missed_deadline"]
+    assert [each.category for each in orders.jobs.list().items] == [None, "missed_deadline"]
 
 
 @only_logic

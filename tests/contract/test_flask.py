@@ -192,7 +192,7 @@ def test_an_outcome_after_a_failed_flush_counts(site: Site, database: Database) 
     with site.jobs.worker_thread():
         wait_until(lambda: site.jobs.jobs.get(id).state == "dead")
     found = site.jobs.jobs.get(id)
-    assert (found.attempt, found.error_category) == (2, "rejected")
+    assert (found.attempt, found.category) == (2, "rejected")
 
 
 @pytest.mark.databases("sqlite", reason="no database is reached")

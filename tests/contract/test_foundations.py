@@ -76,7 +76,7 @@ def test_failures_and_timeouts_are_retried_until_the_job_is_dead() -> None:
     with TestApp(app, allow_failures=True) as case:
         id_ = flaky.enqueue().id
         while case.drain() and (job := case.jobs.get(id_)).state == "pending":
-            pauses.append((job.error_category, (job.run_at - case.now).total_seconds()))
+            pauses.append((job.category, (job.run_at - case.now).total_seconds()))
             case.advance(job.run_at - case.now)
         assert (job.state, job.attempt) == ("dead", 12)
     assert [seconds for _, seconds in pauses] == [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]

@@ -91,7 +91,7 @@ def test_a_replay_selects_cancelled_jobs_only_by_id_or_state(app: App, engine: s
         conn.rollback()
     assert app.jobs.replay(ids=[dead, cancelled[0]]).count == 2
     assert list(app.jobs.replay(job="send", state="cancelled").ids) == cancelled[1:]
-    assert [app.jobs.get(id).error_category for id in (dead, *cancelled)] == ["failed", None, None, None]
+    assert [app.jobs.get(id).category for id in (dead, *cancelled)] == ["failed", None, None, None]
 
 
 def test_a_batch_calls_back_once_after_replay_and_rerun(app: App) -> None:  # contract: O7
@@ -164,7 +164,7 @@ def test_a_job_that_stops_matching_during_a_change_is_skipped(
         update(app, [ids[1]], error_class="Other")
         update(app, [ids[2]], state="running" if action == "cancel" else "blocked", lease_expires_at=lease)
 
-    done = getattr(app.jobs, action)(state=STATES[action], error="Timeout", progress=interfere)
+    done = getattr(app.jobs, action)(state=STATES[action], error_class="Timeout", progress=interfere)
     assert (done.ids, reported) == ((ids[0], ids[3]), [1, 1, 1, 2])
 
 

@@ -28,7 +28,7 @@ SAMPLES: dict[str, tuple[Any, dict[str, Any]]] = {
     "queue": ("mail", {"queue": "mail"}),
     "priority": (0, {"priority": 0}),
     "key": ("k", {"key": "k"}),
-    "error": ("shop.Late", {"error_class": "shop.Late"}),
+    "error_class": ("shop.Late", {"error_class": "shop.Late"}),
     "category": ("timed_out", {"error_category": "timed_out"}),
     "lock": ("customer:7", {"lock_name": "customer:7"}),
     "header": ("customer=7 ", {"headers": '{"customer":"7 "}'}),

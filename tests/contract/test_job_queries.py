@@ -49,8 +49,8 @@ def test_filters_work_alone_and_combined(app: App, table: JobTable) -> None:
     assert found(job="Mail.send") == {pending}
     assert found(queue="mail") == {dead, running}
     assert found(category="unknown_job") == {blocked}
-    assert found(error="smtplib.Refused") == {dead}
-    assert found(error="smtplib") == set()
+    assert found(error_class="smtplib.Refused") == {dead}
+    assert found(error_class="smtplib") == set()
     assert found(key="k") == {dead}
     assert found(key="k ") == found(key="ḱ") == set()
     assert found(older_than=timedelta(days=2)) == found(older_than=172_800) == {blocked}

@@ -86,7 +86,7 @@ class Version:
 
     def state(self, made: Enqueued) -> tuple[State, int, str | None]:
         found = self.app.jobs.get(made.id)
-        return found.state, found.attempt, found.error_category
+        return found.state, found.attempt, found.category
 
     def ends(self, made: Enqueued, state: State = State.SUCCEEDED) -> None:
         wait_until(lambda: self.state(made)[0] is state, what=lambda: str(self.app.jobs.get(made.id)))
@@ -162,7 +162,7 @@ def test_an_upgrade_that_raises_spends_attempts_and_no_other_record(version: Cal
         second.ends(bad, State.DEAD)
         second.ends(good)
     found = second.app.jobs.get(bad.id)
-    assert (found.attempt, found.error_category, found.error_class) == (3, "failed", "ValueError")
+    assert (found.attempt, found.category, found.error_class) == (3, "failed", "ValueError")
     assert found.error_summary is None
     assert second.got == [(good.id, V2("good", 2))]
 
@@ -175,7 +175,7 @@ def test_an_upgrade_to_a_wrong_type_fails_the_attempt(version: Callable[..., Ver
     with second.app.worker_thread():
         second.ends(made, State.DEAD)
     found = second.app.jobs.get(made.id)
-    assert (found.error_category, found.error_class) == ("failed", "TypeError")
+    assert (found.category, found.error_class) == ("failed", "TypeError")
     assert second.got == []
 
 

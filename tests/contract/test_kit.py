@@ -304,7 +304,7 @@ def test_outcomes_are_those_of_production(news: News, opened: Opened) -> None:
         assert drained == [1, 1, 2]
         assert news.ran == [1, 1, 2, 3]
         record = t.jobs.get(id)
-        assert (record.state, record.error_category, record.error_summary) == ("dead", "rejected", "enough")
+        assert (record.state, record.category, record.error_summary) == ("dead", "rejected", "enough")
         assert t.failures == []
 
 
@@ -316,7 +316,7 @@ def test_an_unknown_job_is_blocked_immediately(news: News, opened: Opened) -> No
         execute(t, sa.text("UPDATE rowlock_job SET job = 'gone'"))
         assert t.drain() == 0
         record = t.jobs.get(id)
-        assert (record.state, record.error_category, record.attempt) == ("blocked", "unknown_job", 0)
+        assert (record.state, record.category, record.attempt) == ("blocked", "unknown_job", 0)
 
 
 def test_hooks_and_listeners_of_the_application_are_called(news: News, opened: Opened) -> None:
@@ -372,7 +372,7 @@ def test_time_that_passes_in_a_handler_times_it_out(news: News, opened: Opened, 
         assert news.ran == [(59, False, None), (60, True, StopReason.TIMEOUT)]
         t.assert_enqueued(slow, where={"id": 59}, state="succeeded")
         [late] = t.assert_enqueued(slow, where={"id": 60}, state="pending")
-        assert (late.record.error_category, late.record.run_at) == ("timed_out", t.now + timedelta(seconds=1))
+        assert (late.record.category, late.record.run_at) == ("timed_out", t.now + timedelta(seconds=1))
         assert [type(failure.exception) for failure in t.failures] == [TimeoutError]
 
 
@@ -402,7 +402,7 @@ def test_time_that_passes_in_a_handler_renews_its_lease(
         assert t.drain() == 1
         [found] = t.enqueued(long)
         # It was late, and it is settled by its own attempt: nobody else took it meanwhile.
-        assert (found.record.attempt, found.record.error_category) == (1, "timed_out")
+        assert (found.record.attempt, found.record.category) == (1, "timed_out")
 
 
 def test_a_handler_notices_a_lost_hold_when_the_clock_advances(news: News, engine: sa.Engine) -> None:

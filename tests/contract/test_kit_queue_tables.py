@@ -403,7 +403,7 @@ def test_time_that_passes_in_a_handler_times_it_out(post: Post, opened: Opened) 
         post.put(t)
         assert t.drain() == 1
         [failure] = t.failures
-        assert (type(failure.exception), failure.record.error_category) == (TimeoutError, "timed_out")
+        assert (type(failure.exception), failure.record.category) == (TimeoutError, "timed_out")
         assert failure.record.run_at == NOON + timedelta(seconds=61)
 
 

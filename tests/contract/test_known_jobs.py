@@ -89,7 +89,7 @@ def test_jobs_known_to_another_version_are_left_alone(
         ours = old.declared_jobs["post"].enqueue(Letter("a"))
         wait_until(lambda: old.jobs.get(ours.id).state is State.SUCCEEDED)
     left = old.jobs.get(theirs.id)
-    assert (left.state, left.attempt, left.error_category) == (State.PENDING, 0, None)
+    assert (left.state, left.attempt, left.category) == (State.PENDING, 0, None)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_a_zero_window_blocks_unknown_jobs_immediately(
         behind = app.declared_jobs["post"].enqueue(Letter("a"))
         wait_until(lambda: app.jobs.get(behind.id).state is State.SUCCEEDED)
     record = app.jobs.get(theirs.id)
-    assert (record.error_category, record.attempt, record.key) == (category, 0, "k")
+    assert (record.category, record.attempt, record.key) == (category, 0, "k")
     assert app.jobs.get(later.id).state is State.PENDING
 
 

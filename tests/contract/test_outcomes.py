@@ -164,7 +164,7 @@ def judge(record: JobRecord, expected: Expected, what: str) -> None:
         record.state.value,
         record.attempt,
         None if record.finished_at else (record.run_at - NOON).total_seconds(),
-        record.error_category,
+        record.category,
         record.error_class,
         record.error_summary,
     )
@@ -245,7 +245,7 @@ def test_an_incomplete_outcome_subclass_is_handled(engine: sa.Engine) -> None:
     with TestApp(app, engine=engine, now=NOON, allow_failures=True) as t:
         ids = [half.enqueue().id, silent.enqueue().id]
         assert t.drain() == 2
-        assert [t.jobs.get(id_).error_category for id_ in ids] == ["attempts_exhausted", "failed"]
+        assert [t.jobs.get(id_).category for id_ in ids] == ["attempts_exhausted", "failed"]
     assert Counter(event.outcome for event in settled) == {"retry": 1, "failed": 1}
 
 
@@ -293,7 +293,7 @@ def test_a_failure_waits_twice_as_long_each_time_up_to_the_cap(
     for wait in waits:
         assert case.drain() == 1
         record = case.jobs.get(id_)
-        assert (record.state, record.error_category, record.finished_at) == ("pending", "failed", None)
+        assert (record.state, record.category, record.finished_at) == ("pending", "failed", None)
         assert record.run_at == case.now + timedelta(seconds=wait)
         case.advance(timedelta(seconds=wait) - timedelta(microseconds=1))
         assert case.drain() == 0
@@ -301,7 +301,7 @@ def test_a_failure_waits_twice_as_long_each_time_up_to_the_cap(
         expected.append(case.now)
     assert case.drain() == 1
     record = case.jobs.get(id_)
-    assert (record.state, record.attempt, record.error_category) == ("dead", 6, "failed")
+    assert (record.state, record.attempt, record.category) == ("dead", 6, "failed")
     assert record.finished_at == case.now
     case.advance(days=30)
     assert case.drain() == 0

@@ -77,7 +77,7 @@ async def test_the_wait_ends_after_ten_timeouts(live: Live, caplog: pytest.LogCa
     async with live.worker():
         id_ = job.enqueue().id
         record = await live.ended(id_)
-        assert (record.state, record.attempt, record.error_category) == ("dead", 1, "timed_out")
+        assert (record.state, record.attempt, record.category) == ("dead", 1, "timed_out")
         assert "still running after 10 more timeouts" in record.error_summary
         await wait_until_async(lambda: [line for line in caplog.records if line.levelno == logging.ERROR])
         live.app.jobs.replay(id_)

@@ -412,7 +412,7 @@ def test_an_error_with_an_unencodable_name_is_settled(engine: sa.Engine, ending:
         assert case.drain() == 1
         found = case.jobs.get(made.id)
         summary = "no caf\\udcff.txt\\x00"
-        assert (found.state, found.error_category, found.error_summary) == {
+        assert (found.state, found.category, found.error_summary) == {
             "raised": (State.PENDING, "failed", None),
             "safe": (State.PENDING, "failed", summary),
             "dead": (State.DEAD, "rejected", summary),

@@ -267,7 +267,7 @@ def test_a_blocked_one_that_still_cannot_run_is_blocked_again(app: App, table: J
     with app.worker_thread():
         wait_until(lambda: app.jobs.get(id_).state is State.BLOCKED)
     record = app.jobs.get(id_)
-    assert (record.error_category, record.attempt) == ("corrupt_payload", 0)
+    assert (record.category, record.attempt) == ("corrupt_payload", 0)
     assert table.row(id_).payload == '{"to":\x01}'
 
 

@@ -370,7 +370,7 @@ class World:
         stopped = [order for order in self.orders.values() if dead & {*order.ids, *order.children}]
         reported = {each.kind: each.count for each in self.t.app.status().problems if each.needs_attention}
         assert reported.get("outstanding_compensation", 0) >= sum(each.paid != each.shipped for each in stopped)
-        assert not self.jobs.list(error="rowlock.errors.StepError").items
+        assert not self.jobs.list(error_class="rowlock.errors.StepError").items
         for order in self.orders.values():
             assert len(order.paid) <= 1, order
             assert order.shipped == order.paid or (order in stopped and not order.shipped), order

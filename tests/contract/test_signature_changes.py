@@ -102,7 +102,7 @@ def test_a_damaged_payload_of_an_earlier_signature_is_corrupt(make_app: Any, eng
             )
     with new.app.worker_thread():
         new.wait(list(made.values()), State.BLOCKED)
-    assert {new.app.jobs.get(each.id).error_category for each in made.values()} == {"corrupt_payload"}
+    assert {new.app.jobs.get(each.id).category for each in made.values()} == {"corrupt_payload"}
 
 
 def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> None:
@@ -113,7 +113,7 @@ def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> N
     made = [job.enqueue(7) for job in old.jobs]
     with new.app.worker_thread():
         new.wait(made, State.BLOCKED)
-    assert ({new.app.jobs.get(each.id).error_category for each in made}, new.got) == ({"schema_mismatch"}, {})
+    assert ({new.app.jobs.get(each.id).category for each in made}, new.got) == ({"schema_mismatch"}, {})
 
     fixed = Version(make_app, *(f"{each}, more=0" for each in before))
     assert fixed.app.jobs.replay(runnable=True).count == len(made)

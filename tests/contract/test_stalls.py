@@ -560,7 +560,7 @@ async def test_a_handler_that_waits_for_a_silent_server_gets_its_slot_back(  # c
             await frozen.wait_async()
             expire[0]()
             await ended.wait_async()
-        assert (await live.ended(job)).error_category == "timed_out"
+        assert (await live.ended(job)).category == "timed_out"
 
 
 @SERVERS

@@ -266,7 +266,7 @@ def test_the_timeout_counts_from_the_last_step_and_a_stop_spends_no_attempt(shop
 
     assert (shop.run(order.enqueue(20).id), shop.calls) == ("succeeded", ["top", "top"])
     assert shop.run(late := order.enqueue(31).id) == "dead"
-    assert shop.t.jobs.get(late).error_category == "timed_out"
+    assert shop.t.jobs.get(late).category == "timed_out"
 
 
 def test_an_attempt_that_has_lost_its_job_saves_nothing(shop: Shop) -> None:  # contract: U4

@@ -309,6 +309,6 @@ def test_a_handler_takes_the_same_branches_wherever_it_is_interrupted(
                 if run.was_cancelled:
                     assert (end, run.called, run.undone) == ("cancelled", [], workflows.owed(run)), run.crash_at
             assert stopped[0].was_cancelled
-        assert not shop.t.jobs.list(error="rowlock.errors.StepError").items
+        assert not shop.t.jobs.list(error_class="rowlock.errors.StepError").items
 
     check()

@@ -148,7 +148,7 @@ def test_a_retry_on_the_last_attempt_is_a_final_failure(shop: Shop, ship: Callab
 
     assert (shop.run(order.enqueue(True).id, 2), shop.calls) == ("succeeded", ["refund"])
     assert shop.run(id := order.enqueue(False).id, 2) == "dead"
-    assert shop.t.jobs.get(id).error_category == "attempts_exhausted"
+    assert shop.t.jobs.get(id).category == "attempts_exhausted"
 
 
 @only_logic

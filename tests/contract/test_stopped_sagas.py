@@ -174,7 +174,7 @@ def test_explain_ignores_the_signature_of_a_compensating_saga(shop: Shop, app_fa
 def test_nothing_runs_beside_an_abandoned_handler(shop: Shop) -> None:  # contract: U21
     id, jobs, db = stop(shop, declare(shop)), shop.t.jobs, shop.t._test_databases["default"]
     shop.execute("UPDATE rowlock_job SET error_category = 'abandoned'")
-    worker = str(jobs.get(id).claimed_by)
+    worker = str(jobs.get(id).worker)
     db.run(workers.write_alive, worker, "1", {})
     for action in (jobs.cancel, jobs.replay, partial(jobs.replay, force=True)):
         with pytest.raises(InvalidState):
@@ -298,7 +298,7 @@ def test_a_compensation_that_no_longer_fits_is_reported_and_kept(shop: Shop, nam
         t.drain()
         t.advance(days=30)
         t.sweep()
-    assert [each.error_category for each in t.jobs.list(state="blocked").items] == [category]
+    assert [each.category for each in t.jobs.list(state="blocked").items] == [category]
     assert (t.jobs.get(id).state, t.jobs.purge(state="blocked").count) == ("dead", 0)
     assert "outstanding_compensation" in {each.kind for each in t.app.status().problems}
     if name == "removed":

@@ -76,7 +76,7 @@ async def test_only_a_declared_fingerprint_runs_and_the_rest_is_blocked_at_once(
     }
     async with live.worker():
         ended = {name: await live.ended(id_) for name, id_ in ids.items()}
-    assert {name: (each.state, each.error_category) for name, each in ended.items()} == {
+    assert {name: (each.state, each.category) for name, each in ended.items()} == {
         "same": ("succeeded", None),
         "fits": ("blocked", "schema_mismatch"),
         "accepted": ("succeeded", None),

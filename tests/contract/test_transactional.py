@@ -364,7 +364,7 @@ async def test_a_failed_flush_raises_the_original_error(
     async with live.worker():
         record = await live.ended(job.enqueue(Charge("one")))
     expected = "rowlock.errors.TransactionMisuse" if caught else "sqlalchemy.exc.IntegrityError"
-    assert (record.state, record.error_category, record.error_class) == ("dead", "failed", expected)
+    assert (record.state, record.category, record.error_class) == ("dead", "failed", expected)
     assert len(seen) == 1
     assert receipts() == []
 

@@ -541,7 +541,7 @@ async def test_an_operators_lock_delays_only_the_renewal_of_its_own_row(
         await wait_until_async(lambda: len(live.told("settled")) == 4)
         outcomes = {event.id: event.outcome for event in live.told("settled")}
         assert outcomes == dict.fromkeys(free, "succeeded") | {held.id: "exhausted"}
-        assert (await live.ended(held.id)).error_category == "attempts_exhausted"
+        assert (await live.ended(held.id)).category == "attempts_exhausted"
 
 
 @SERVERS

@@ -702,7 +702,7 @@ for name, options in {"brief": {}, "locked": {"lock": "one"}, "limited": {"limit
 
 def state_of(kit, name):
     [job] = kit.module.app.jobs.list(job=name).items
-    return job.state, job.attempt, job.error_category
+    return job.state, job.attempt, job.category
 
 
 @pytest.mark.rest

@@ -96,14 +96,14 @@ def test_a_deploy_and_rollback_cost_no_job_or_attempt(kill_kit: Any, dialect: st
     assert w2.wait() == 0
     left = from_v2(new, 1)
     wait_for_success(v1, from_v1(old))  # which are behind them
-    assert {(r.state, r.attempt, r.error_category) for r in records(old.app, left)} == {(State.PENDING, 0, None)}
+    assert {(r.state, r.attempt, r.category) for r in records(old.app, left)} == {(State.PENDING, 0, None)}
     w1.term()
     assert w1.wait() == 0
 
     # An impatient old worker blocks them, whole; the new version is deployed again, and gives them back.
     impatient = kill_kit(V1, job={**JOB, "unknown_ms": 300}).start().ready()
     wait_until(lambda: all(r.state is State.BLOCKED for r in records(old.app, left)), what=lambda: impatient.stderr)
-    assert [r.error_category for r in records(old.app, left)] == ["schema_mismatch", "unknown_job", "unknown_job"]
+    assert [r.category for r in records(old.app, left)] == ["schema_mismatch", "unknown_job", "unknown_job"]
     assert {r.attempt for r in records(old.app, left)} == {0}
     impatient.term()
     assert impatient.wait() == 0

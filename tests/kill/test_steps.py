@@ -278,4 +278,4 @@ def test_a_deadline_outlasts_a_kill(kill_kit: Callable[..., KillKit], dialect: s
     worker.kill()
     kit.start()
     wait_until(lambda: jobs.get(id).state == "cancelled", what=kit.story)
-    assert (jobs.get(id).error_category, len(kit.effects("refund"))) == ("missed_deadline", 1)
+    assert (jobs.get(id).category, len(kit.effects("refund"))) == ("missed_deadline", 1)

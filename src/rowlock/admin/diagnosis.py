@@ -365,7 +365,7 @@ def of_groups(kind: ProblemKind, groups: Sequence[FailureSummary], advice: str, 
     """Summarize the failure groups of one state, and name the largest."""
     groups = _unresolved(groups) or groups
     count, largest = sum(each.count for each in groups), max(groups, key=lambda each: (each.job != REST, each.count))
-    cause = (largest.error_class or "").rpartition(".")[2] or (largest.error_category or "").replace("_", " ")
+    cause = (largest.error_class or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
     share = "" if len(groups) == 1 else f"{largest.count:,} of them "
     return Problem(
         kind,

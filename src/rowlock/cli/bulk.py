@@ -124,7 +124,7 @@ replay = _command(
     Examples:
       rowlock jobs replay 42 newsroom.main:app
       rowlock jobs replay --runnable --yes
-      rowlock jobs replay --error httpx.ConnectError --all-schemas --yes
+      rowlock jobs replay --error-class httpx.ConnectError --all-schemas --yes
       rowlock jobs replay --state dead --job news.publish --dry-run
       rowlock jobs replay --category timed_out --older-than 1d --yes --json
     """,
@@ -178,7 +178,7 @@ run_now = _command(
     \b
     Examples:
       rowlock jobs run-now 42 newsroom.main:app
-      rowlock jobs run-now --job news.publish --error httpx.ConnectError --yes
+      rowlock jobs run-now --job news.publish --error-class httpx.ConnectError --yes
     """,
 )
 rerun = _command(

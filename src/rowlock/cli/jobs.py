@@ -339,7 +339,7 @@ def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
         instant(record.run_at),
         "" if ran is None else about(ran),
         shortened(record.key or ""),
-        " at ".join(filter(None, (record.error_class or record.error_category, frame))),
+        " at ".join(filter(None, (record.error_class or record.category, frame))),
     )
 
 

@@ -105,11 +105,11 @@ class Play:
             with Session(self.engine) as session:
                 begun = session.scalar(sa.select(Article.attempt).where(Article.record == slow)) == record.attempt
             other = app.jobs.get(letter)
-            together = other.state == "running" and other.claimed_by == record.claimed_by
+            together = other.state == "running" and other.worker == record.worker
             return begun and record.state == "running" and together and len(app.steps.get(letter).steps) == 2
 
         self._wait(is_begun, f"job {slow} to start")
-        owner = app.jobs.get(slow).claimed_by
+        owner = app.jobs.get(slow).worker
         victim, survivor = sorted(self.workers, key=lambda worker: not worker.is_named(owner))
         killed_at = datetime.now(UTC)
         victim.kill()
@@ -119,7 +119,7 @@ class Play:
                 session.add(Accident(record=row.id, attempt=row.attempt, claimed_by=row.claimed_by))
         self.screen.happened(f"{victim} killed with SIGKILL, in the middle of job {slow}", "bold red")
 
-        self._wait(lambda: survivor.is_named(app.jobs.get(slow).claimed_by), f"the takeover of job {slow}")
+        self._wait(lambda: survivor.is_named(app.jobs.get(slow).worker), f"the takeover of job {slow}")
         seconds = ((app.jobs.get(slow).claimed_at or killed_at) - killed_at).total_seconds()
         taken = f"{survivor} took job {slow} over, {seconds:.1f} s after the kill"
         self.screen.happened(f"{taken} (the lease is {newsroom.LEASE_S:g} s)", "bold green")

@@ -57,9 +57,9 @@ def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob 
     failed = failed_attempts.last_of(conn, db, id, MAX_ATTEMPTS)[::-1] if record.claimed_at else []
     errors = [_error(each) for each in failed if each.outcome != "interrupted"]
     if record.state in (State.BLOCKED, State.CANCELLED) or (record.state is State.DEAD and not errors):
-        reason = f"the job is {record.state} ({record.error_category})"
+        reason = f"the job is {record.state} ({record.category})"
         errors.append(StoredError(exception_class_path=class_path(JobFailed), traceback=reason))
-    workers = {each.attempt: each.worker for each in failed} | {record.attempt: record.claimed_by}
+    workers = {each.attempt: each.worker for each in failed} | {record.attempt: record.worker}
     info = CallInfo.read(headers_of(record.headers))
     result = task_job.result(
         id,

@@ -32,8 +32,8 @@ class JobFilter(TypedDict, total=False):
     priority: int | None
     key: str | int | UUID | None
     """The job's key. An int or a UUID is used as its string, as in `using`."""
-    error: str | None
-    """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError".
+    error_class: str | None
+    """The class of the last exception, for example "httpx.ConnectError".
     Here and in `category`, the text "None" matches jobs that have none."""
     category: str | None
     lock: str | None
@@ -147,7 +147,7 @@ FILTERS: Mapping[str, FilterField] = {
     "queue": FilterField("Queue", "NAME", "Only jobs in this queue.", "queue", short="-q"),
     "priority": FilterField("Priority", "NUMBER", "Only jobs with exactly this priority.", "priority", _priority, int),
     "key": FilterField("Key", "KEY", "Only jobs with exactly this key.", "key", _key),
-    "error": FilterField(
+    "error_class": FilterField(
         "Error",
         "CLASS",
         "Only jobs that failed with this exception, for example httpx.ConnectError.",

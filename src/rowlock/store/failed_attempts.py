@@ -36,7 +36,7 @@ class FailedAttempt:
 
     The value is failed, timed_out, retry, dead, cancelled, interrupted (by a shutdown) or lost (the worker died).
     """
-    error_category: str | None
+    category: str | None
     error_class: str | None
     error_location: str | None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
@@ -99,7 +99,7 @@ def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
 def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[FailedAttempt]:
     """Return up to `limit` of a job's unsuccessful attempts, newest first."""
     c = schema.attempt.c
-    of_job = select(*_SHOWN, c.token.label("attempt_id")).where(c.job_id == id)
+    of_job = select(*_SHOWN, c.error_category.label("category"), c.token.label("attempt_id")).where(c.job_id == id)
     rows = conn.execute(of_job.order_by(c.id.desc()).limit(limit))
     return [FailedAttempt(**row) for row in rows.mappings()]
 

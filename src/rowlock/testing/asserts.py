@@ -76,4 +76,4 @@ def _state(record: JobRecord, now: datetime) -> str:
         if record.run_at is None:
             return f"pending, waiting for {record.waits_for}"
         return "pending, due now" if record.run_at <= now else f"pending, due in {record.run_at - now}"
-    return f"{record.state}, {record.error_category}" if record.error_category else str(record.state)
+    return f"{record.state}, {record.category}" if record.category else str(record.state)

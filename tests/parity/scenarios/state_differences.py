@@ -26,7 +26,7 @@ def ends(result):
         return app.jobs.list(job=report.name, search=result.id).items[::-1]
 
     until(lambda: all(job.finished_at for job in jobs()))
-    return [[job.state, job.error_category] for job in jobs()]
+    return [[job.state, job.category] for job in jobs()]
 
 
 @celery.task(bind=True)

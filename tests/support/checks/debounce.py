@@ -23,4 +23,4 @@ def a_late_job_is_cancelled(page: Any) -> None:
         t.advance("3m")
         assert t.drain() == 1
         job = t.jobs.get(late.id)
-    assert (job.state, job.error_category) == ("cancelled", "expired")
+    assert (job.state, job.category) == ("cancelled", "expired")

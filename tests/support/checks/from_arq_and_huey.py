@@ -44,7 +44,7 @@ def the_rows_for_arq(page: Any) -> None:
             t.advance(seconds=60)
         assert flaky.result(job.id) == f"{job.id} 3 shared"
         assert not flaky.using(key="k").enqueue().created
-        assert t.jobs.get(late.id).error_category == "expired"
+        assert t.jobs.get(late.id).category == "expired"
         t.advance(days=7)
         assert printed(t.drain) == ["Mon 03 UTC"]
 

@@ -39,4 +39,4 @@ def only_the_slow_order_is_cancelled(page: Any) -> None:
             t.advance(days=1)
         assert t.jobs.get(quick.id).state == "succeeded"
         late = t.jobs.get(slow.id)
-        assert (late.state, late.error_category, late.compensation) == ("cancelled", "missed_deadline", "done")
+        assert (late.state, late.category, late.compensation) == ("cancelled", "missed_deadline", "done")

@@ -18,7 +18,7 @@ from rowlock.store.admin.records import JobRecord
 from rowlock.store.workers import WorkerInfo
 
 T = TypeVar("T")
-FAILURE_KEY = attrgetter("job", "state", "error_category", "error_class")
+FAILURE_KEY = attrgetter("job", "state", "category", "error_class")
 
 
 @dataclass(frozen=True, slots=True)

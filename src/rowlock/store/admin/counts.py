@@ -80,7 +80,7 @@ class FailureGroup:
 
     job: str
     state: State
-    error_category: str | None
+    category: str | None
     error_class: str | None
     count: int
     first: datetime | None

@@ -22,7 +22,7 @@ class FailureSummary:
     job: str
     state: State
     """Dead, blocked, or pending for retrying jobs."""
-    error_category: str | None
+    category: str | None
     error_class: str | None
     """The exception's class, or None if there was no exception."""
     count: int
@@ -43,7 +43,7 @@ def failures(
     records = {record.id: record for record in listed(conn, db, [each.latest_id for each in found])}
     groups = [
         FailureSummary(
-            it.job, it.state, it.error_category, it.error_class, it.count, it.first, it.last, latest, it.compensated
+            it.job, it.state, it.category, it.error_class, it.count, it.first, it.last, latest, it.compensated
         )
         for it in found
         if (latest := records.get(it.latest_id))

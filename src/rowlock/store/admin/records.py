@@ -66,8 +66,10 @@ class JobRecord:
     timeout: timedelta
     headers: str | None
     lease_expires_at: datetime | None
-    claimed_by: str | None
-    error_category: str | None
+    worker: str | None
+    """The name of the worker that runs the job, or ran its last attempt."""
+    category: str | None
+    """The kind of its last failure, an `ErrorCategory`."""
     error_class: str | None
     error_summary: str | None
     created_at: datetime
@@ -104,7 +106,7 @@ class JobRecord:
         return self.state is State.PENDING and self.compensation == Compensation.RUNNING
 
 
-_CONVERTED = {"timeout_ms", "checkpoint_at"}
+_CONVERTED = {"timeout_ms", "checkpoint_at", "claimed_by", "error_category"}
 """The columns from which `_record` computes fields of another name."""
 _SHOWN = [column for column in schema.job.c if column.name in {*JobRecord.__dataclass_fields__, *_CONVERTED}]
 
@@ -317,7 +319,7 @@ def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
 
 def state_of(record: JobRecord) -> State | Ending:
     """Return the state that lists show. A job that ended with a retry hasn't done its work."""
-    is_retried = record.state is State.SUCCEEDED and record.error_category == ErrorCategory.RETRIED
+    is_retried = record.state is State.SUCCEEDED and record.category == ErrorCategory.RETRIED
     return Ending.RETRIED if is_retried else record.state
 
 
@@ -329,7 +331,7 @@ def phase_of(record: JobRecord, now: datetime) -> State | Phase | Ending:
         return Phase.WAITING
     if record.run_at <= now:
         return Phase.DUE
-    was_tried = record.attempt > 0 or record.error_category == ErrorCategory.RETRIED
+    was_tried = record.attempt > 0 or record.category == ErrorCategory.RETRIED
     return Phase.RETRYING if was_tried else Phase.WAITING if record.waits_for else Phase.SCHEDULED
 
 
@@ -373,6 +375,8 @@ def _record(row: Row[Any], location: str | None, wait: str | None) -> JobRecord:
     values = {name: as_str(value) for name, value in row._asdict().items()}
     values |= {"state": State(values["state"]), "run_number": row.run_number or 1}
     values["timeout"] = from_ms(values.pop("timeout_ms"))
+    values["worker"] = values.pop("claimed_by")
+    values["category"] = values.pop("error_category")
     if values.pop("checkpoint_at") is not None:  # a job with steps keeps its deadline in the expiry's column
         values["cancel_at"] = values.pop("expires_at")
     if values["state"] is State.PENDING and row.compensation == Compensation.RUNNING:

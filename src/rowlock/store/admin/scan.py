@@ -96,7 +96,7 @@ def _is_indexed(db: SqlContext, filter: Filter) -> bool:
     if "job" in filter.values:  # the links of the Workflows page
         indexed |= {"step", "compensation"}
     if filter.state is not State.PENDING or filter.phase is Phase.RETRYING:  # other pending jobs can be millions
-        indexed |= {"error", "category", "older_than"}
+        indexed |= {"error_class", "category", "older_than"}
     return filter.state not in {None, State.SUCCEEDED} and filter.values.keys() <= indexed
 
 

@@ -71,11 +71,11 @@ def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Timelin
     if (
         record.state in {State.RUNNING, State.SUCCEEDED}
         and record.claimed_at
-        and not (record.finished_at and record.error_category)
+        and not (record.finished_at and record.category)
     ):
         took = record.finished_at and record.finished_at - record.claimed_at
         at = record.finished_at or record.claimed_at
-        steps.insert(0, TimelineEntry(record.attempt, record.state, at, took, record.claimed_by))
+        steps.insert(0, TimelineEntry(record.attempt, record.state, at, took, record.worker))
     return steps
 
 
