@@ -402,7 +402,7 @@ def test_a_directly_called_handler_adds_to_the_given_batch(case: TestApp, work: 
     with case.app.batch(then=work.last) as batch:
         work.work.using(delay=60, batch=batch).enqueue("ok")
     work.work.handler("more ok", context(work.work, headers={"trace": "7"}, batch=batch))
-    assert case.app.batches.get(batch.id).waiting == 2
+    assert case.app.batches.get(batch.id).active == 2
     assert context(work.work).batch is None
 
 

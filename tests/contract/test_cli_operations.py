@@ -186,7 +186,7 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
     found = {queue["name"]: queue for queue in cli("queues", "list", "--json").json}
     assert list(found) == ["default", "mail", "other"]
     assert found["mail"]["paused_at"].endswith("Z")
-    assert (found["mail"]["workers"], found["mail"]["table"]) == (4, None)
+    assert (found["mail"]["slots_per_worker"], found["mail"]["table"]) == (4, None)
     assert found["mail"]["counts"][0].pop("oldest").endswith("Z")
     assert found["mail"]["counts"] == [
         {
@@ -200,7 +200,7 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
             "due": 3,
         }
     ]
-    assert (found["other"]["paused_at"], found["other"]["workers"]) == (None, None)
+    assert (found["other"]["paused_at"], found["other"]["slots_per_worker"]) == (None, None)
     lines = [line.split() for line in cli("queues", "list").out.splitlines()]
     assert lines[0] == ["queue", "paused", "workers", "table", "due", "running"]
     assert lines[2][0] == "mail"

@@ -433,7 +433,7 @@ def test_capacity_belongs_to_a_lock_or_to_a_limit_and_its_value(table: JobTable)
     assert [name for name in names if not starts(limit_name=name)] == []
     assert all([starts(lock_name="a:1"), starts(lock_name="a:3"), starts(limit_name="a:3")])
     assert Counter(table.states()) == {"running": 9, "pending": 9}
-    assert {each.name: each.in_work for each in table.db.run(limits.list_)} == {"a": 3, "aa": 1, "r": 2, "rr": 1}
+    assert {each.name: each.running for each in table.db.run(limits.list_)} == {"a": 3, "aa": 1, "r": 2, "rr": 1}
 
     table.db.run(limits.declare, [read_limit("r", None, 1, "2h", "{n}")])  # another length starts another window
     started = table.db.run(limited.claim, table.source(), 9, Admit.ALL)

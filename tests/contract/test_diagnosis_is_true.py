@@ -177,7 +177,7 @@ async def test_as_many_jobs_start_first_as_are_said_to_be_ahead(
     found = shop.why(job)
     async with shop.worker():
         await shop.ended(job)
-    assert (found.reason, found.facts["before"]) == (Reason.WAITING, shop.started.index("this"))
+    assert (found.reason, found.facts["before"]) == (Reason.DUE, shop.started.index("this"))
 
 
 @pytest.mark.parametrize("crashes", [1, 2])
@@ -211,7 +211,7 @@ async def test_a_job_that_waits_for_sqlites_writer_is_not_called_unknown(shop: S
         found = await asyncio.to_thread(shop.why, job)
         shop.released["slow"].set()
         await shop.ended(job)
-    assert found.reason is Reason.WAITING
+    assert found.reason is Reason.DUE
 
 
 def test_each_reason_for_a_wait_is_compared_with_a_worker() -> None:

@@ -79,7 +79,7 @@ def test_explain_a_due_job_that_waits_for_a_slot(table: JobTable) -> None:  # co
     table.add(2, queue="other")
     first, second = table.add(2)
     table.add(3, priority=200)
-    assert [why(table, id_).reason for id_ in (first, second)] == [Reason.WAITING] * 2
+    assert [why(table, id_).reason for id_ in (first, second)] == [Reason.DUE] * 2
     assert [why(table, id_).facts["before"] for id_ in (first, second)] == [7, 8]
     assert "8 due jobs are before it" in why(table, second).sentence
 
@@ -97,7 +97,7 @@ def test_explain_reports_no_recent_worker_heartbeat(table: JobTable) -> None:  #
     [id_] = table.add()
     assert why(table, id_).reason is Reason.NO_WORKER
     table.db.run(announce, {PAIR})
-    assert why(table, id_).reason is Reason.WAITING
+    assert why(table, id_).reason is Reason.DUE
     table.clock.move(minutes=12)
     found = why(table, id_)
     assert found.reason is Reason.NO_WORKER
@@ -109,7 +109,7 @@ def test_explain_reports_an_unknown_job(table: JobTable) -> None:  # contract: H
     found = why(table, id_)
     assert (found.reason, found.facts["known_here"], found.facts["announced_at"]) == (Reason.NO_PROGRAM, False, None)
     table.db.run(announce, {JobVersion("old.name", FINGERPRINT)})
-    assert why(table, id_).reason is Reason.WAITING  # of another program's worker
+    assert why(table, id_).reason is Reason.DUE  # of another program's worker
     table.clock.move(minutes=30)
     found = why(table, id_)
     assert found.reason is Reason.NO_PROGRAM

@@ -270,7 +270,7 @@ def test_an_operator_changes_a_limit_until_it_is_reset(case: TestApp, app: App, 
     assert case.drain() == 1
     case.limits.set("partner", concurrency=0, by="ann")
     [limit] = case.limits.list()
-    assert (limit.name, limit.concurrency, limit.is_set, limit.in_work) == ("partner", 0, True, 0)
+    assert (limit.name, limit.concurrency, limit.is_set, limit.running) == ("partner", 0, True, 0)
     made = call.enqueue(2)
     assert case.drain() == 0  # a new worker, as after a deploy
     assert (

@@ -208,7 +208,7 @@ def test_queues_are_listed_with_workers_and_counts(app: App, table: JobTable) ->
     app.queues.pause("unknown")
     found = {info.name: info for info in app.queues.list()}
     assert list(found) == ["declared", "foreign", "named", "unknown"]
-    assert {name: info.workers for name, info in found.items()} == {
+    assert {name: info.slots_per_worker for name, info in found.items()} == {
         "declared": 7,
         "foreign": None,
         "named": 4,
@@ -294,5 +294,5 @@ def test_subscriptions_are_listed_beside_queues(app: App) -> None:  # contract: 
 
     app.queues.pause("mail")
     [info] = app.queues.list()
-    assert (info.name, info.table, info.workers, info.counts) == ("mail", "mail", 3, ())
+    assert (info.name, info.table, info.slots_per_worker, info.counts) == ("mail", "mail", 3, ())
     assert info.paused_at is not None

@@ -88,8 +88,8 @@ def test_idle_workers_that_skip_a_job_are_reported_as_not_knowing_it(
         def why() -> Reason:
             return table.db.run(explain, id_, {pair: Known(("a",), None)}, 3_600_000).reason
 
-        assert why() is Reason.WAITING
+        assert why() is Reason.DUE
         table.clock.move(seconds=6)
         assert why() is Reason.NO_WORKER
         table.running(2, claimed_by="one:1")
-        assert why() is Reason.WAITING  # all its slots are taken
+        assert why() is Reason.DUE  # all its slots are taken

@@ -64,7 +64,7 @@ class Diagnosis:
         self._parked = parked_jobs(conn, db, self._now, keep) if any(each.pending.due for each in self.queues) else []
         self.slots = workers.live_slots(self.workers)
         self._served = set(self.slots)
-        self._known = self._served | {each.name for each in self.queues if each.workers}
+        self._known = self._served | {each.name for each in self.queues if each.slots_per_worker}
         tables = ["rowlock_job", *(each.table.rpartition(".")[2] for each in self.queues if each.table)]
         self._vacuum_blocker = db.dialect.catalog.vacuum_blocker(conn, tables, min(GRACE, max_wait))
 
@@ -173,13 +173,13 @@ class Diagnosis:
                 needs_attention=bool(due) and self._older(oldest or queue.paused_at, self._max_wait),
                 count=due,
             )
-        elif due and name not in self._served and (self.workers or queue.workers is None):
+        elif due and name not in self._served and (self.workers or queue.slots_per_worker is None):
             yield Problem(
                 ProblemKind.UNSERVED_QUEUE,
                 f"No worker serves queue {name!r}: {self._due(queue)}",
                 self._how_to_serve(queue),
                 command,
-                needs_attention=queue.workers is None or self._older(oldest, GRACE),
+                needs_attention=queue.slots_per_worker is None or self._older(oldest, GRACE),
                 count=due,
             )
         elif name in self._served and oldest is not None and self._older(oldest, self._max_wait):
@@ -221,7 +221,7 @@ class Diagnosis:
         return "Add workers or raise the queue's concurrency, and check for slow handlers."
 
     def _how_to_serve(self, queue: QueueInfo) -> str:
-        if queue.workers is not None:
+        if queue.slots_per_worker is not None:
             return "Start a worker for it, or add it to a worker's `--queue` options."
         # Among hundreds of names, the search is slow, and a similar one means nothing.
         close = get_close_matches(queue.name, self._known, n=1) if len(self._known) <= MAX_ROWS else ()

@@ -30,7 +30,7 @@ class QueueInfo:
     name: str
     paused_at: datetime | None
     """When the queue was paused, or None if it isn't paused."""
-    workers: int | None
+    slots_per_worker: int | None
     """How many attempts one process of this program runs at once. None if this program doesn't serve the queue."""
     counts: tuple[Count, ...]
     """The queue's number of jobs in each state, as in `jobs.counts()`. Processed table rows aren't counted."""

@@ -45,7 +45,7 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
 def _sentence(batch: BatchStatus, hint: str) -> str:
     if batch.ended_at is not None:
         return f"batch {batch.id} has ended, and job {batch.callback_id} ({batch.job!r}) was enqueued"
-    left = batch.waiting + batch.blocked
+    left = batch.active + batch.blocked
     if not left:
         return f"all jobs of batch {batch.id} have ended, and a worker will soon enqueue job {batch.job!r}"
     count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"

@@ -120,5 +120,5 @@ def _row(limit: LimitInfo) -> tuple[str, ...]:
         "" if limit.rate is None else str(limit.rate),
         "" if limit.every is None else f"{limit.every.total_seconds():g} s",
         "an operator" if limit.is_set else "the program",
-        str(limit.in_work),
+        str(limit.running),
     )

@@ -47,7 +47,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
             )
             return
         rows = [_row(queue, f" in {listed(paused)}" if scope.has_several and paused else "") for queue, paused in found]
-        output.table(("queue", "paused", "workers", "table", "due", "running"), rows)
+        output.table(("queue", "paused", "slots", "table", "due", "running"), rows)
 
 
 @exit_on_error
@@ -74,7 +74,7 @@ def pause(
         message = f"queue {name!r} {'is paused' if changed else 'was already paused'}"
         answer_in(scope, done, message, {"queue": name, "paused": True, "changed": changed}, json=json)
         queues = scope.each(lambda schema: loaded_app.queues.list(database=schema)).values()
-        there = sorted({each.name for found in queues for each in found if each.counts or each.workers})
+        there = sorted({each.name for found in queues for each in found if each.counts or each.slots_per_worker})
         if name not in there:  # another program may own the queue, but the name may also be a typo
             known = ", ".join(map(repr, there)) or "none"
             output.note(
@@ -113,7 +113,7 @@ def _row(queue: QueueInfo, where: str) -> tuple[str, ...]:
     return (
         queue.name,
         output.instant(queue.paused_at) + where,
-        "" if queue.workers is None else str(queue.workers),
+        "" if queue.slots_per_worker is None else str(queue.slots_per_worker),
         queue.table or "",
         *(("?", "?") if queue.unreadable else (str(queue.pending.due), str(queue.running))),
     )

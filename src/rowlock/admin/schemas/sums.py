@@ -101,7 +101,7 @@ def _failed_at(failure: FailureSummary) -> datetime:
 def sum_limits(found: Mapping[str, Iterable[LimitInfo]]) -> list[tuple[LimitInfo, list[str]]]:
     """Return each limit with its schemas. A limit whose values differ between schemas is listed once for each value."""
     sums = [
-        (replace(group[0][1], in_work=sum(each.in_work for _, each in group)), [name for name, _ in group])
+        (replace(group[0][1], running=sum(each.running for _, each in group)), [name for name, _ in group])
         for group in grouped(found, attrgetter("name", "concurrency", "rate", "every", "is_set"))
     ]
     return sorted(sums, key=lambda pair: pair[0].name)

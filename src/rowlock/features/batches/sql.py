@@ -100,7 +100,7 @@ class BatchStatus:
     """Dead or blocked jobs that somebody has purged."""
     blocked: int
     """Jobs that keep the batch open until somebody replays or purges them."""
-    waiting: int
+    active: int
     """Pending and running jobs."""
     waits_for_id: int | None
     """The id of an unfinished job of the batch, preferably a blocked job."""

@@ -35,7 +35,7 @@ class LimitInfo:
     every: timedelta | None
     is_set: bool
     """Whether an operator has overridden a value. An override applies until it is reset."""
-    in_work: int
+    running: int
     """The number of running jobs under this limit, across all values of `per`."""
 
 

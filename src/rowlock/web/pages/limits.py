@@ -26,7 +26,7 @@ def limits(page: PageContext) -> Response:
     """List the limits, below those that hold jobs back."""
     per = {name: limit.per.text for name, limit in page.views.app._declared_limits.items() if limit.per}
     found = sum_limits(page.scope.each(lambda name: page.views.limits.list(database=name)))
-    shown = cut(found, lambda row: (not row[0].is_set, -row[0].in_work))
+    shown = cut(found, lambda row: (not row[0].is_set, -row[0].running))
     return page.render("limits.html", limits=shown, total=len(found), per=per, problems=causes(page, _problems))
 
 
