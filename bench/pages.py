@@ -47,8 +47,8 @@ PATHS = (
     "/jobs?lock=customer:7", "/jobs?since=1m", "/jobs?worker=host:3", "/jobs?worker=host:3&state=running",
     "/jobs?state=due&key=order:1010", "/jobs?state=pending&lock=customer:7", "/jobs?state=due&since=1m",
     "/jobs?state=due&queue=queue1", "/jobs?state=due&job=shop.job11", "/jobs?state=retrying&job=shop.job1",
-    "/jobs?state=cancelled&key=order:1010", "/jobs?state=due&error_class=shop.Error3", "/change?action=cancel&state=due",
-    "/batches/1", "/jobs?batch=1", "/jobs?batch=1&state=dead",
+    "/jobs?state=cancelled&key=order:1010", "/jobs?state=due&error_class=shop.Error3",
+    "/change?action=cancel&state=due", "/batches/1", "/jobs?batch=1", "/jobs?batch=1&state=dead",
     "/charts", "/charts?job=shop.job7", "/charts?queue=queue2", "/charts?period=7d", "/charts?job=shop.job7&period=7d",
     "/jobs?search=order+4750",
 )  # fmt: skip

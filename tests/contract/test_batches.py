@@ -81,7 +81,7 @@ def test_the_callback_runs_once_after_all_jobs_end_in_any_state(case: TestApp, w
     assert (case.jobs.get(first.id).batch_id, case.jobs.get(alone.id).batch_id) == (batch.id, None)
     case.drain()
     status = case.app.batches.get(batch.id)
-    assert (status.succeeded, status.dead, status.waiting, status.ended_at) == (3, 2, 2, None)
+    assert (status.succeeded, status.dead, status.active, status.ended_at) == (3, 2, 2, None)
     case.jobs.cancel(cancelled.id)
     assert work.ends == []
 

@@ -202,7 +202,7 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
     ]
     assert (found["other"]["paused_at"], found["other"]["slots_per_worker"]) == (None, None)
     lines = [line.split() for line in cli("queues", "list").out.splitlines()]
-    assert lines[0] == ["queue", "paused", "workers", "table", "due", "running"]
+    assert lines[0] == ["queue", "paused", "slots", "table", "due", "running"]
     assert lines[2][0] == "mail"
     assert lines[2][3:] == ["4", "3", "0"]
     assert cli("queues", "resume", "mail", "--json").json == {"queue": "mail", "paused": False, "changed": True}

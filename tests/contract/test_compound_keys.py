@@ -372,7 +372,7 @@ def test_a_membership_belongs_to_its_batch_and_its_job(shop: Shop) -> None:
     app.enqueue_many([shop.day.using(batch=batch, key="shared").prepare(8) for batch in batches])
     shop.t.drain()
     counts = [app.batches.get(batch.id) for batch in batches]
-    assert [(each.succeeded, each.waiting) for each in counts] == [(1, 1), (2, 0)]
+    assert [(each.succeeded, each.active) for each in counts] == [(1, 1), (2, 0)]
     assert shop.calls == [9, 8, 2]
 
 

@@ -109,16 +109,19 @@ def test_a_filter_is_a_value_never_sql(app: App, table: JobTable, value: str) ->
 
 async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: JobTable) -> None:
     # contract: O1, S6
-    [hold] = table.running(payload='"a secret"', key="k", headers='{"trace":"é"}')
+    earlier = {"claimed_by": "host:7", "error_category": "failed"}
+    [hold] = table.running(payload='"a secret"', key="k", headers='{"trace":"é"}', **earlier)
     row = table.row(hold.id)
     record = await app.jobs.aget(hold.id)
     assert record == app.jobs.get(hold.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
     names = set(type(record).__slots__)
     more = {"error_location", "waits_for", "progress", "result_expires_at", "timeout", "cancel_at"}
     hidden = {"payload", "token", "handed_back", "wait_key", "hold", "suspicion", "checkpoint_at", "nonce"}
-    assert names == set(row._fields) - hidden - {"timeout_ms"} | more
+    renamed = {"claimed_by": "worker", "error_category": "category"}
+    columns = {renamed.get(name, name): value for name, value in row._asdict().items()}
+    assert names == columns.keys() - hidden - {"timeout_ms"} | more
     assert record.timeout.total_seconds() * 1000 == row.timeout_ms
-    stored = {name: row._mapping[name] for name in names - more} | {"run_number": 1}
+    stored = {name: columns[name] for name in names - more} | {"run_number": 1}
     assert {name: getattr(record, name) for name in names - more} == stored
     assert "secret" not in repr(record)
     assert hold.token not in repr(record)

@@ -133,7 +133,7 @@ def work(ctx: Context) -> None:
     kit.module.work.enqueue()
     worker = kit.start()
     row = ended(kit, engine)
-    assert (row.state, row.error_category) == ("dead", "timed_out")
+    assert (row.state, row.category) == ("dead", "timed_out")
     assert (row.finished_at - row.claimed_at).total_seconds() < 20  # no overrun, though it could go on for a minute
     left = {effect.pid for effect in kit.effects()} | {int(each.what) for each in kit.effects() if each.what.isdigit()}
     wait_until(lambda: all(map(is_gone, left)), what=lambda: f"{left}. {kit.story()}")
