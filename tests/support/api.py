@@ -276,6 +276,13 @@ def _columns() -> Iterator[str]:
         yield f"{name}: {column.type.compile(dialect)}" + ("" if column.nullable else ", NOT NULL")
 
 
+def _exit_codes() -> Iterator[str]:
+    """Yield the exit codes that the reference promises. The tests of each command prove them."""
+    page = (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8")
+    for name, code, when in re.findall(r"^\| `?(.+?)`? \| (\d+) \| (.+) \|$", page, re.MULTILINE):
+        yield f"{name}: {code} if {when}"
+
+
 def described() -> str:
     """Return the text of the snapshot."""
     sections = {
@@ -286,6 +293,7 @@ def described() -> str:
         "Settings": ["", *sorted(_settings(schema.type_info(_Sections)))],
         "OPTIONS of Django's backend": ["", *(f"{name}: {kind}" for name, (_, kind) in sorted(config._TYPES.items()))],
         "Commands": _commands(command, "rowlock"),
+        "Exit codes": ["", *_exit_codes()],
         "Metrics": ["", *_metrics(), f"rowlock_jobs: state of pending jobs = {' | '.join(Phase)}"],
         "Readable columns of rowlock_job (types as in PostgreSQL)": ["", *_columns()],
     }
