@@ -24,10 +24,10 @@ jobs:
       matrix:
         part: [kill, chaos, slow, repeats, rest-on-oldest, snapshot-isolation, citus-statements, django, clusters]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v3
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: .ci/run "$PART"
         env:
           PART: ${{ matrix.part }}
@@ -57,10 +57,10 @@ jobs:
           - celery=5.6
           - celery=5.7
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v3
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: .ci/system everything
       - run: make test SUITE=matrix
         env:
@@ -83,7 +83,7 @@ jobs:
     env:
       ROWLOCK_TEST_CITUS_URL: postgresql://postgres@coordinator:5432/postgres
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - run: .ci/system everything

@@ -87,6 +87,12 @@ def test_the_workflows_run_every_suite_and_every_version() -> None:
     assert legs == listed(".ci/matrix", r'^all="(.*)"') | {"sqlalchemy", "celery"}
 
 
+def test_actions_are_pinned_by_commit() -> None:
+    text = "".join(path.read_text() for path in (ROOT / ".github/workflows").iterdir())
+    unpinned = set(re.findall(r"uses: (\S+)@(?![0-9a-f]{40} # v)", text))
+    assert unpinned <= {"pypa/gh-action-pypi-publish"}  # contributing/maintainers.md leaves that one to the owner
+
+
 def test_the_workflows_leave_room_for_the_ram_disk() -> None:
     for name in ("ci", "nightly"):
         assert min(map(int, listed(f".github/workflows/{name}.yml", r"--shm-size=(\d+)g"))) > own.RAM_DISK_GIB
