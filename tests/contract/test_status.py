@@ -273,6 +273,12 @@ def test_a_limit_is_not_blamed_for_jobs_that_no_worker_serves(app: App, table: J
     assert kinds(app) == {"unserved_queue": True}
 
 
+def test_a_job_that_died_with_its_worker_says_so(app: App, table: JobTable) -> None:  # contract: O8
+    table.dead(**CHARGE, error_category="attempts_exhausted")
+    [dead] = [each for each in app.status().problems if each.kind == "dead"]
+    assert "its worker died" in dead.summary
+
+
 def test_a_batch_that_cannot_end_is_reported(app: App, table: JobTable) -> None:  # contract: O8
     def stuck() -> list[str]:
         return [each.summary for each in app.status().problems if each.kind == "stuck_batch"]

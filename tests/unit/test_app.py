@@ -97,8 +97,19 @@ def test_a_taken_name_or_alias_is_refused(first: Any, second: Any) -> None:
         app.include(other)
     assert "untouched" not in app.declared_jobs  # all or none
     assert other.app is None
-    with pytest.raises(DeclarationError, match="already"):
+    with pytest.raises(DeclarationError, match=r"already.*Rename"):
         app.declare(second[0], **POLICY, aliases=second[1])
+
+
+def test_a_declaration_that_runs_twice_is_not_told_to_rename_itself() -> None:  # contract: J4
+    app = App()
+
+    def load() -> None:
+        app.declare("a", **POLICY)
+
+    load()
+    with pytest.raises(DeclarationError, match="reloaded"):
+        load()
 
 
 def test_a_group_is_included_once(news: News) -> None:

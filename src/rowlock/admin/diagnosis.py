@@ -16,7 +16,7 @@ from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
 from rowlock.model.durations import about
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import MAX_TIMEOUTS, State
+from rowlock.model.settlement import MAX_TIMEOUTS, ErrorCategory, State
 from rowlock.model.validation import counted
 from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
@@ -366,6 +366,8 @@ def of_groups(kind: ProblemKind, groups: Sequence[FailureSummary], advice: str, 
     groups = _unresolved(groups) or groups
     count, largest = sum(each.count for each in groups), max(groups, key=lambda each: (each.job != REST, each.count))
     cause = (largest.error_class or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
+    if largest.category == ErrorCategory.ATTEMPTS_EXHAUSTED and not largest.error_class:
+        cause = "its worker died in the last attempt, or it asked for one more"
     share = "" if len(groups) == 1 else f"{largest.count:,} of them "
     return Problem(
         kind,

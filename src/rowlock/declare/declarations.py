@@ -52,7 +52,7 @@ class Declarations:
                     if other is not job:
                         raise DeclarationError(
                             f"{job._where}: the name or alias {shown(name)} is already used by {other.name!r} "
-                            f"({other._site}). Rename one of them."
+                            f"({other._site}). {_advice_for_same_name(job, other)}"
                         )
             for job in jobs:
                 self._on_job(job)
@@ -143,3 +143,12 @@ def shadowed_path(module: ModuleType) -> Path | None:
         return shadowed if shadowed.is_file() else None
     shadowed = Path(getattr(module, "__file__", None) or "").with_suffix("")
     return shadowed if any(shadowed.glob("*.py")) else None
+
+
+def _advice_for_same_name(job: Job[Any, Any], other: Job[Any, Any]) -> str:
+    if str(job._site) != str(other._site):
+        return "Rename one of them."
+    return (
+        "That line has run twice. If its module was reloaded, restart the program instead. "
+        "If it declares several jobs, pass a different `name` for each."
+    )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from rowlock.model.log import log
+from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.cancel_requests import apply_cancels
@@ -51,7 +52,9 @@ class Rescuer(Service):
         crashed = not self.health.outage.is_recent
         rescued = await self.query(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
         if rescued:
-            log.warning("database %r: requeued %s whose worker is gone", self.db.name, counted(len(rescued), "job"))
+            # The others had no attempts left. Each of them gets a line of its own.
+            if requeued := sum(record.state is State.PENDING for record in rescued):
+                log.warning("database %r: requeued %s whose worker is gone", self.db.name, counted(requeued, "job"))
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         # The events above are emitted first, so that a failure here can't lose them.
