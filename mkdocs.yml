@@ -9,11 +9,15 @@ theme:
   logo: assets/mark.svg
   favicon: assets/mark.svg
   font: false # the reader's own fonts: nothing is loaded from other servers
-  palette:
+  palette: # the theme remembers the entry of the first visit, so the first one follows the system
+    - media: "(prefers-color-scheme)"
+      toggle: { icon: lucide/sun-moon, name: Switch to light colours }
     - media: "(prefers-color-scheme: light)"
       scheme: default
+      toggle: { icon: lucide/sun, name: Switch to dark colours }
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
+      toggle: { icon: lucide/moon, name: Switch to the system's colours }
   features:
     - content.code.copy
     - navigation.footer

@@ -55,6 +55,26 @@ def test_a_hit_shows_the_words_and_leads_to_its_section(visitor: Reader) -> None
     visitor.page.wait_for_url(visitor.root + first)
 
 
+def test_a_phone_shows_whose_cell_is_whose(visitor: Reader) -> None:
+    page = visitor.page.context.browser.new_page(viewport={"width": 390, "height": 844})
+    page.goto(f"{visitor.root}is-it-for-me/comparison/")
+    cells = page.locator("tbody tr").last.locator("td")
+    labels = cells.evaluate_all("all => all.slice(1).map(td => getComputedStyle(td, '::before').content)")
+    assert [re.findall(r"\w+", each)[0] for each in labels] == ["Rowlock", "Celery", "Procrastinate", "DBOS"]
+    assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+def test_the_colours_follow_the_system_until_the_reader_chooses(visitor: Reader) -> None:
+    page = visitor.page.context.browser.new_page()
+    for system, scheme in (("light", "default"), ("dark", "slate")):
+        page.emulate_media(color_scheme=system)
+        page.goto(visitor.root)
+        page.wait_for_selector(f"body[data-md-color-scheme={scheme}]")
+    page.get_by_title("Switch to light colours").click()
+    page.reload()
+    page.wait_for_selector("body[data-md-color-scheme=default]")
+
+
 def test_llms_txt_leads_to_every_page_as_markdown() -> None:
     pages = re.findall(r"^- \[.+?\]\((.+?)\)", (SITE / "llms.txt").read_text(encoding="utf-8"), re.MULTILINE)
     docs = SITE.parent / "docs"
