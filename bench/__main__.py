@@ -230,7 +230,8 @@ def _steps(here: Place, options: argparse.Namespace, results: Results) -> None:
         if not results.has(here.kind, "steps", {"library": library}):
             scale = min(1, options.singles / 1_000)
             cost = steps.measure(here.kind, library, scale, options.rounds, options.history // 10)
-            text = "   ".join(f"{figure} {value:,.2f}" for figure, value in cost.items())
+            medians = [figure for figure in cost if not figure.endswith(("_low", "_high"))]
+            text = "   ".join(f"{figure} {cost[figure]:,.2f}" for figure in medians)
             results.add(here.kind, "steps", {"library": library}, cost, f"{library:<9}{text}")
 
 

@@ -1,13 +1,15 @@
 """What steps, children and signals cost, beside DBOS if it is installed and the database is PostgreSQL.
 
 Each figure is the difference between long and short parents, so that a parent's own cost drops out. An idle worker's
-use in that time is subtracted. The worker runs in this process.
+use in that time is subtracted. The worker runs in this process. DBOS's children are its plain child workflows, which
+start in their parent's process. Signals come from a client with its own connections, as from a web server.
 """
 
 from __future__ import annotations
 
 import importlib
 import importlib.util
+import random
 import statistics
 import threading
 import time
@@ -29,6 +31,8 @@ from rowlock.store import schema
 TIMEOUT_S = 600
 IDLE_S = 10
 """The time for which an idle worker is measured. It covers two scans for cancelled parents."""
+WAKE_UPS = 10
+"""How many single signals a round times."""
 
 
 class Case(NamedTuple):
@@ -42,7 +46,7 @@ class Case(NamedTuple):
 CASES = {
     "step": Case(1, 5, 300),
     "fan_out": Case(1, 5, 100),  # children that are enqueued together
-    "child": Case(1, 1, 6),  # one child after another
+    "child": Case(1, 1, 20),  # one child after another
     "signal": Case(30, 0, 1),
 }
 
@@ -68,7 +72,10 @@ def available(here: Place) -> list[str]:
 
 
 def measure(database: str, library: str, scale: float, rounds: int, waiting: int) -> dict[str, float]:
-    """Return the medians of each case's `Usage` for one step. A `scale` below 1 shortens everything.
+    """Return the medians of each case's `Usage` for one step, and of the time from a signal until its job goes on.
+
+    Each of these figures also has its lowest and highest round, as `…_low` and `…_high`. A `scale` below 1 shortens
+    everything.
 
     For Rowlock, also return an idle worker's CPU time a second, without and with `waiting` jobs that wait.
     """
@@ -105,7 +112,8 @@ def measure(database: str, library: str, scale: float, rounds: int, waiting: int
             extra = [_difference(run(name, jobs, few + more), run(name, jobs, few)) for _ in range(rounds)]
             net = [(it.ms, it.statements - idle.statements * it.ms, it.cpu_ms - idle.cpu_ms * it.ms) for it in extra]
             for figure, values in zip(Usage._fields, zip(*net, strict=True), strict=True):
-                figures[f"{name}_{figure}"] = statistics.median(values) / jobs / more
+                figures |= _spread(f"{name}_{figure}", [each / jobs / more for each in values])
+        figures |= _spread("wake_up_ms", [_wake_up_ms(program, ended, scale) for _ in range(rounds)])
         if library == "rowlock":  # in DBOS, each waiting job has a thread
             add_waiting_jobs(here, waiting)
             time.sleep(scale)
@@ -113,6 +121,25 @@ def measure(database: str, library: str, scale: float, rounds: int, waiting: int
             figures |= {"idle_cpu_ms_per_s": 1000 * idle.cpu_ms, "waiting_cpu_ms_per_s": 1000 * full.cpu_ms}
             figures |= {"waiting_jobs": waiting, "waiting_ratio": full.cpu_ms / idle.cpu_ms}
     return figures
+
+
+def _wake_up_ms(program: Library, ended: threading.Semaphore, scale: float) -> float:
+    """Signal waiting parents one at a time, and return the median time until one goes on."""
+    ids = [program.start("signal", 1) for _ in range(max(1, round(WAKE_UPS * scale)))]
+    time.sleep(scale)  # until they all wait
+    times: list[float] = []
+    for id in ids:
+        time.sleep(random.uniform(0.05, 0.15) * scale)  # so that no signal is in step with a poll
+        sent = time.perf_counter()
+        program.signal(id)
+        if not ended.acquire(timeout=TIMEOUT_S):
+            raise TimeoutError("A parent didn't get its signal")
+        times.append(1000 * (time.perf_counter() - sent))
+    return statistics.median(times)
+
+
+def _spread(name: str, rounds: Sequence[float]) -> dict[str, float]:
+    return {name: statistics.median(rounds), f"{name}_low": min(rounds), f"{name}_high": max(rounds)}
 
 
 def _difference(first: Usage, second: Usage) -> Usage:
@@ -185,7 +212,7 @@ def _same(n: int) -> int:
 
 @contextmanager
 def _rowlock(here: Place, end: Callable[[], None]) -> Generator[Library]:
-    with closing(App(here.url, max_attempts=1, timeout=TIMEOUT_S)) as app:
+    with closing(App(here.url, max_attempts=1, timeout=TIMEOUT_S)) as app, closing(App(here.url)) as client:
         child, go = app.job(name="child", keep_result="1h")(_same), Signal[int]("go")
 
         @app.job(name="parent")
@@ -201,14 +228,16 @@ def _rowlock(here: Place, end: Callable[[], None]) -> Generator[Library]:
                     ctx.wait_signal(str(n), go, timeout="1h")
             end()
 
+        remote = client.declare("parent", max_attempts=1, timeout=TIMEOUT_S)
         app.migrate()
         with app.worker_thread():
-            yield Library(lambda case, count: parent.enqueue(case, count).id, lambda to: parent.signal(go, 1, id=to))
+            yield Library(lambda case, count: parent.enqueue(case, count).id, lambda to: remote.signal(go, 1, id=to))
 
 
 @contextmanager
 def _dbos(here: Place, end: Callable[[], None]) -> Generator[Library]:
-    dbos: Any = importlib.import_module("dbos").DBOS
+    package: Any = importlib.import_module("dbos")
+    dbos = package.DBOS
     dbos(config={"name": "bench", "system_database_url": here.url, "log_level": "ERROR"})
 
     def child(n: int) -> int:
@@ -216,26 +245,27 @@ def _dbos(here: Place, end: Callable[[], None]) -> Generator[Library]:
 
     def parent(case: str, count: int) -> None:
         if case == "fan_out":
-            for handle in [queue.enqueue(child_workflow, n) for n in range(count)]:
+            for handle in [dbos.start_workflow(child_workflow, n) for n in range(count)]:
                 handle.get_result()
         for n in range(count):
             if case == "step":
                 step(n)
             elif case == "child":
-                queue.enqueue(child_workflow, n).get_result()
+                dbos.start_workflow(child_workflow, n).get_result()
             elif case == "signal":
                 dbos.recv("go", 3600)
         end()
 
     step, child_workflow, parent_workflow = dbos.step()(_same), dbos.workflow()(child), dbos.workflow()(parent)
     dbos.launch()
+    client = package.DBOSClient(system_database_url=here.url)
     try:
-        queue = dbos.register_queue("children")
         yield Library(
             lambda case, count: dbos.start_workflow(parent_workflow, case, count).workflow_id,
-            lambda to: dbos.send(to, 1, "go"),
+            lambda to: client.send(to, 1, "go"),
         )
     finally:
+        client.destroy()
         dbos.destroy(destroy_registry=True)
 
 

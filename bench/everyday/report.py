@@ -29,9 +29,12 @@ STEPS = {
     "step_cpu_ms": "A step: CPU time in ms",
     "fan_out_cpu_ms": "One of 100 children: CPU time in ms",
     "child_ms": "A single child: ms until its parent goes on",
+    "wake_up_ms": "A signal: ms from sending it until the workflow goes on",
 }
 Panels = dict[str, dict[str, float]]
 """The values by title and contender."""
+Cells = dict[str, dict[str, Any]]
+"""The same for a table, in which a value can also be a range, as text."""
 
 
 def panels(rows: list[dict[str, Any]]) -> Panels:
@@ -46,9 +49,9 @@ def panels(rows: list[dict[str, Any]]) -> Panels:
     return found
 
 
-def other_tables(rows: list[dict[str, Any]]) -> dict[str, Panels]:
+def other_tables(rows: list[dict[str, Any]]) -> dict[str, Cells]:
     """Return the latest figures of the parts `celery`, `kinds` and `steps` on PostgreSQL, by part."""
-    found: dict[str, Panels] = {}
+    found: dict[str, Cells] = {}
     for row in (row for row in rows if row["database"] == "postgresql"):
         of, cells = row["of"], []
         if row["part"] == "celery":
@@ -63,7 +66,8 @@ def other_tables(rows: list[dict[str, Any]]) -> dict[str, Panels]:
             cells = [("Empty jobs a second", of["kind"].capitalize(), row["rate"])]
         elif row["part"] == "steps":
             name = {"rowlock": "Rowlock", "dbos": "DBOS"}[of["library"]]
-            cells = [(title, name, row[figure]) for figure, title in STEPS.items()]
+            for figure, title in STEPS.items():
+                cells.append((title, name, f"{number(row[f'{figure}_low'])} to {number(row[f'{figure}_high'])}"))
         for title, name, value in cells:
             found.setdefault(row["part"], {}).setdefault(title, {})[name] = value
     return found
@@ -95,7 +99,7 @@ def chart(found: Panels) -> str:
     )
 
 
-def table(found: Panels) -> str:
+def table(found: Cells) -> str:
     """Return the figures in Markdown."""
     names = list(dict.fromkeys(name for values in found.values() for name in values))
     lines = [["", *names], ["---"] * (len(names) + 1)]
@@ -104,7 +108,9 @@ def table(found: Panels) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
 
-def number(value: float) -> str:
+def number(value: float | str) -> str:
+    if isinstance(value, str):
+        return value
     return f"{value:,.0f}" if value >= 100 or isinstance(value, int) else f"{value:.1f}"
 
 

@@ -106,11 +106,14 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
 @pytest.mark.rest
 def test_publishing_fills_the_other_tables(tmp_path: Path) -> None:
     runs = [[{"jobs_per_s": 601, "enqueues_per_s": 602}, {"jobs_per_s": 701, "enqueues_per_s": 702}]]
+    figures = {"step_cpu_ms": 901, "fan_out_cpu_ms": 903, "child_ms": 905, "wake_up_ms": 907}
+    ranges = {f"{name}_low": low for name, low in figures.items()}
+    ranges |= {f"{name}_high": low + 1 for name, low in figures.items()}
     found = [
         {"part": "everyday", "of": {"scenario": "io", "library": "rowlock"}, "jobs_per_s": 1},
         {"part": "celery", "of": {"pool": "prefork", "work_ms": 0, "chains": False}, "runs": runs},
         *({"part": "kinds", "of": {"kind": kind}, "rate": rate} for kind, rate in (("plain", 801), ("locked", 802))),
-        {"part": "steps", "of": {"library": "dbos"}, "step_cpu_ms": 901, "fan_out_cpu_ms": 902, "child_ms": 903},
+        {"part": "steps", "of": {"library": "dbos"}, **ranges},
     ]
     lines = (json.dumps(row | {"at": 0, "database": "postgresql"}) for row in found)
     (tmp_path / "out.jsonl").write_text("\n".join(lines))
@@ -119,7 +122,8 @@ def test_publishing_fills_the_other_tables(tmp_path: Path) -> None:
     page = Path(shutil.copy(ROOT / "docs/is-it-for-me/performance.md", tmp_path / "is-it-for-me"))
     published = run_python("-m", "bench.everyday.report", tmp_path / "out.jsonl", tmp_path, folder=ROOT)
     assert published.returncode == 0, published.stderr
-    assert all(f"| {cells} |" in page.read_text() for cells in ("601 | 701", "602 | 702", "801 | 802", "901", "903"))
+    expected = ("601 | 701", "602 | 702", "801 | 802", "901 to 902", "907 to 908")
+    assert all(f"| {cells} |" in page.read_text() for cells in expected)
 
 
 @pytest.mark.rest
