@@ -67,7 +67,7 @@ def other_tables(rows: list[dict[str, Any]]) -> dict[str, Cells]:
         elif row["part"] == "steps":
             name = {"rowlock": "Rowlock", "dbos": "DBOS"}[of["library"]]
             for figure, title in STEPS.items():
-                cells.append((title, name, f"{number(row[f'{figure}_low'])} to {number(row[f'{figure}_high'])}"))
+                cells.append((title, name, span(row[f"{figure}_low"], row[f"{figure}_high"])))
         for title, name, value in cells:
             found.setdefault(row["part"], {}).setdefault(title, {})[name] = value
     return found
@@ -112,6 +112,10 @@ def number(value: float | str) -> str:
     if isinstance(value, str):
         return value
     return f"{value:,.0f}" if value >= 100 or isinstance(value, int) else f"{value:.1f}"
+
+
+def span(low: float, high: float) -> str:
+    return number(low) if number(low) == number(high) else f"{number(low)} to {number(high)}"
 
 
 def publish(results: Path, docs: Path) -> None:
