@@ -120,7 +120,7 @@ async def test_only_error_location_and_safe_messages_are_stored(
     rows = kept(live.store, secret.id)
     assert [row.attempt for row in rows] == [2, 1]
     for row in rows:
-        assert (row.error_category, row.error_class, row.error_text) == ("failed", "ValueError", None)
+        assert (row.category, row.error_class, row.error_text) == ("failed", "ValueError", None)
         inner, outer = (row.error_location or "").split(" <- ")
         assert "test_failed_attempts.py:" in inner
         assert (inner.split()[1], outer.split()[1]) == ("pay", "charge")

@@ -63,7 +63,7 @@ class ReplayRunnable(Change):
 
     @override
     def why_not(self, row: Any) -> str | None:
-        return why_not(self._versions, row, row.timeout_ms)
+        return why_not(self._versions, row, row.error_category, row.timeout_ms)
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
@@ -74,12 +74,12 @@ class ReplayRunnable(Change):
         return Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
 
 
-def why_not(versions: KnownVersions, row: Any, timeout_ms: int) -> str | None:
-    """Return why this application can't run the record, or None if it can."""
+def why_not(versions: KnownVersions, row: Any, category: str | None, timeout_ms: int) -> str | None:
+    """Return why this application can't run the job, or None if it can. `row` can also be a `JobRecord`."""
     if why := UNBLOCK.why_not(row):
         return why
-    if row.error_category not in _CATEGORIES:
-        return f"it is blocked as {row.error_category}, which a deploy can't fix. Use a plain replay, or purge it."
+    if category not in _CATEGORIES:
+        return f"it is blocked as {category}, which a deploy can't fix. Use a plain replay, or purge it."
     known = versions.get(JobVersion(row.job, row.fingerprint))
     if known is None:
         what = "with its signature" if any(each.job == row.job for each in versions) else "at all"
