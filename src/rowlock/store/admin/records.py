@@ -342,7 +342,7 @@ def run_time(record: JobRecord, now: datetime) -> timedelta | None:
     if record.state is State.RUNNING:
         return max(now - record.claimed_at, timedelta(0))  # `now` may come from another clock
     # A cancel, a rescue after a crash or a compensation can end a job long after its last attempt.
-    has_failed = record.state is State.DEAD and record.error_category in _OWN_FAILURES
+    has_failed = record.state is State.DEAD and record.category in _OWN_FAILURES
     ended_with_attempt = record.state is State.SUCCEEDED or (has_failed and record.compensation not in GIVEN_UP)
     return record.finished_at - record.claimed_at if record.finished_at and ended_with_attempt else None
 
