@@ -290,3 +290,31 @@ def test_a_django_task(database: Database, driver: str, tmp_path: Path) -> None:
         command = ("rowlock", "jobs", "enqueue", "shop.tasks.echo", "--wait", "1m")
         assert site.manage(*command, "--arguments", '{"value": "hello"}').startswith('"hello"\n')
         assert site.manage(*command).endswith(" succeeded\n")  # Django's tasks store no None
+
+
+@only_logic
+@pytest.mark.rest
+def test_a_debounced_django_task_says_so_and_refuses_to_wait(database: Database, tmp_path: Path) -> None:
+    # contract: G1
+    script = """
+        import io, json
+        from contextlib import suppress
+        from django.core.management import CommandError
+
+        def enqueue(version, *options):
+            out, arguments = io.StringIO(), json.dumps({"doc": 7, "version": version})
+            command = ("jobs", "enqueue", "shop.tasks.index", "--arguments", arguments)
+            with suppress(CommandError):
+                call_command("rowlock", *command, *options, stdout=out, stderr=out)
+            return out.getvalue()
+
+        assert "Leave out --wait" in enqueue(1, "--wait", "1s")
+        assert app.jobs.list().items == []
+        assert "was enqueued" in enqueue(2)
+        assert "was debounced" in enqueue(3)
+        assert len(app.jobs.list().items) == 1
+        assert len(app.audit.list(action="enqueue").items) == 2
+    """
+    settings = 'TASKS["default"]["OPTIONS"] = OPTIONS | {"TASKS": {"shop.tasks.index": {"debounce": "10m"}}}'
+    with Site(tmp_path, database.url, settings=settings) as site:
+        site.run(script, migrate=True)

@@ -87,11 +87,15 @@ def enqueue(
             )
         given = {option: value for option, value in (options | {"schema": db.tenant}).items() if value is not None}
         call = loaded_app._prepare_by_hand(job, _read_arguments(job, text), given)
+        is_debounced = call._request.debounce_ms is not None
+        if is_debounced and timeout is not None:  # the key's job may already run, with the arguments of another call
+            raise CommandError(f"Job {name!r} is debounced, so this call has no result of its own. Leave out --wait.")
         enqueued = enqueue_by_hand(loaded_app, call, by=by)
+        sentence = _sentence(enqueued, is_debounced=is_debounced)
         if timeout is None:
-            output.answer(_sentence(enqueued), enqueued, json=json)
+            output.answer(sentence, enqueued, json=json)
         else:
-            output.note(_sentence(enqueued))  # before the wait, which Ctrl+C may end
+            output.note(sentence)  # before the wait, which Ctrl+C may end
             _print_result(loaded_app, db, job, enqueued, timeout, json=json)
 
 
@@ -102,9 +106,11 @@ def _read_arguments(job: Job[Any, Any], text: bytes | str) -> dict[str, Any]:
         raise CommandError(output.readable(f"job {job.name!r}: {with_stop(error)}")) from None
 
 
-def _sentence(enqueued: Enqueued) -> str:
+def _sentence(enqueued: Enqueued, *, is_debounced: bool) -> str:
     if enqueued.created:
         return f"job {enqueued.id} was enqueued"
+    if is_debounced:
+        return "the call was debounced, so the next run with this key gets its arguments"
     return f"job {enqueued.id} already has this key, so no new job was enqueued"
 
 

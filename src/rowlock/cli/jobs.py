@@ -71,7 +71,8 @@ def list_(
 ) -> None:
     """List jobs, newest first and in pages. Every given filter must match.
 
-    The run time is that of the job's last attempt. The list covers all schemas, unless --schema names one.
+    The run time is that of the attempt that is running, or that has ended the job. The list covers all schemas,
+    unless --schema names one.
 
     \b
     Examples:

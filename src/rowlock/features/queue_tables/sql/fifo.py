@@ -23,7 +23,8 @@ FRONTS = (100, 1_000, 10_000, None)
 """How many open rows each step of a search reads, in claim order. None means all.
 
 A row's predecessors come before it in that order. So the first rows are enough to find the first heads, and a claim
-only reads a whole backlog if its front has too few of them.
+only reads a whole backlog if its front has too few of them. Only a leased row that others were inserted ahead of can
+lie behind the front. The claim's recheck with `first_of_group` finds it, and the search goes on.
 """
 
 
