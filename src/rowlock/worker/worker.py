@@ -44,9 +44,9 @@ CUT_OFF_S = 1.0
 FLUSH_S = 5.0
 # How long `drain` waits for the database to write its settlements.
 DRAIN_FLUSH_S = 60.0
-# How often `until_idle` and `_watch` check.
+# How many claims in a row a drain spends on parking jobs that can't start.
 MAX_DRAIN_CLAIMS = 100
-"""How many claims in a row a drain spends on parking jobs that can't start."""
+# How often `until_idle` and `_watch` check.
 IDLE_CHECK_S = 0.25
 
 
