@@ -329,6 +329,25 @@ def test_the_next_run_has_all_attempts_and_the_lock_of_its_arguments(shop: Shop)
     assert {each.state for each in shop.t.jobs.list().items} == {"succeeded"}
 
 
+@pytest.mark.sql
+def test_the_next_run_waits_for_its_first_lock(shop: Shop) -> None:  # contract: U16, F1
+    @shop.job(lock="{customer}")
+    def loop(ctx: Context, customer: str | None) -> None:
+        if customer is None:
+            ctx.continue_as_new("a")
+        shop.calls.append(ctx.run_number)
+
+    holder = loop.using(delay="1d").enqueue("a").id
+    running = "state = 'running', token = 't', claimed_at = created_at, lease_expires_at = run_at"
+    shop.execute(f"UPDATE rowlock_job SET {running} WHERE id = {holder}")
+    loop.enqueue(None)
+    shop.t.drain()
+    assert shop.calls == []
+    shop.execute(f"DELETE FROM rowlock_job WHERE id = {holder}")
+    shop.t.drain()
+    assert shop.calls == [2]
+
+
 @only_logic
 @pytest.mark.parametrize(
     ("misuse", "words"),

@@ -45,6 +45,8 @@ class Events(Shop):
                 ctx.sleep("nap", 60)
             if does in ("child", "grandchild"):
                 ctx.child("child", self.ordered.prepare(f"{name}c", "child" if does == "grandchild" else ""))
+            if does == "continue":
+                ctx.continue_as_new(name, "", "a")
             if does == "saga":
                 ctx.add_compensation("undo", self.ordered.prepare("undo"))
                 ctx.sleep("nap", "1d")
@@ -106,6 +108,47 @@ def test_a_job_keeps_its_place_while_it_waits(e: Events, does: str) -> None:  # 
 def test_a_job_that_is_not_due_keeps_its_place(e: Events, options: dict[str, Any]) -> None:  # contract: F7
     e.line(first=e.ordered.using(**options))
     assert (e.drained(), e.drained(minutes=2)) == ("", "1 2 3")
+
+
+@pytest.mark.sql
+def test_a_job_that_continues_as_new_with_a_lock_is_ordered(e: Events) -> None:  # contract: F7
+    e.ordered.using(delay=60).enqueue("1")
+    e.ordered.enqueue("2", "continue", lock=None)
+    assert (e.drained(), e.drained(minutes=2)) == ("", "1 2")
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("before", ["lock", "option"])
+def test_a_debounced_call_makes_its_job_ordered(e: Events, before: str) -> None:  # contract: F7
+    debounced = e.ordered.using(key="k", debounce=10)
+    e.ordered.using(delay=60).enqueue("1")
+    made = debounced.enqueue("replaced", lock=None if before == "lock" else "a")
+    if before == "option":
+        e.execute(f"UPDATE rowlock_job SET ordered = NULL WHERE id = {made.id}")
+    debounced.enqueue("2")
+    assert (e.drained(seconds=20), e.drained(minutes=2)) == ("", "1 2")
+
+
+def test_an_ordered_call_becomes_the_successor_of_a_due_job_without_the_option(e: Events) -> None:  # contract: F7
+    debounced = e.ordered.using(key="k", debounce=10, queue="other")
+    e.t.app.queues.pause("other")
+    made = debounced.enqueue("1")
+    e.execute(f"UPDATE rowlock_job SET ordered = NULL WHERE id = {made.id}")
+    assert e.drained(seconds=20) == ""
+    debounced.enqueue("2")
+    e.t.app.queues.resume("other")
+    assert e.drained(seconds=20) == "1 2"
+
+
+def test_a_debounced_call_has_the_place_of_its_job(e: Events) -> None:  # contract: F7
+    debounced = e.ordered.using(key="k", debounce=10)
+    debounced.enqueue("replaced")
+    e.ordered.enqueue("earlier")
+    debounced.enqueue("merged", "retry")
+    assert e.drained(seconds=20) == ""
+    debounced.enqueue("successor")
+    e.ordered.enqueue("later")
+    assert e.drained(minutes=2) == "merged earlier later successor"
 
 
 @pytest.mark.parametrize("how", ["priority", "queue", "job"])
@@ -250,12 +293,14 @@ def test_a_descendant_that_could_deadlock_is_refused(e: Events, through: str, op
 
 
 @pytest.mark.sql
-@pytest.mark.parametrize("ordered", [True, False])
-def test_an_ordered_job_can_not_join_the_children_of_an_ordered_workflow(e: Events, ordered: bool) -> None:
+@pytest.mark.parametrize(("ordered", "lock"), [(True, "a"), (True, None), (False, "a")])
+def test_an_ordered_job_can_not_join_the_children_of_an_ordered_workflow(
+    e: Events, ordered: bool, lock: str | None
+) -> None:
     # contract: F8
     @e.job()
     def child(ctx: Context) -> None:
-        e.ordered.using(batch=ctx.batch).enqueue("added")
+        e.ordered.using(batch=ctx.batch).enqueue("added", "continue", lock)
 
     @e.job(lock="a", ordered=ordered)
     def workflow(ctx: Context) -> None:

@@ -216,8 +216,10 @@ def _can_take(job: Any, call: DebouncedCall) -> bool:
     if job.claimed_at is not None or job.cancelled or job.batch_id is not None:
         return False
     # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.
-    stored, new = (job.queue, without_marks(job.fingerprint), job.lock_name, job.limit_name), call.request
-    return job.hold == Hold.DEBOUNCE or stored == (new.queue, without_marks(new.fingerprint), new.lock, new.limit)
+    request = call.request
+    stored = job.queue, without_marks(job.fingerprint), job.lock_name, job.limit_name, bool(job.ordered)
+    new = request.queue, without_marks(request.fingerprint), request.lock, request.limit, request.ordered
+    return job.hold == Hold.DEBOUNCE or stored == new
 
 
 def _columns(call: DebouncedCall) -> dict[str, object]:
@@ -230,6 +232,7 @@ def _columns(call: DebouncedCall) -> dict[str, object]:
         "headers": request.headers,
         "lock_name": request.lock,
         "limit_name": request.limit,
+        "ordered": 1 if request.ordered else None,
         "max_attempts": call.max_attempts,
         "timeout_ms": request.timeout_ms or call.timeout_ms,
         "expires_at": request.expires_at(call.enqueued_at),

@@ -180,7 +180,7 @@ def jobs_of(conn: Connection, db: SqlContext, ids: Collection[int], *, lock: boo
     dialect, found = db.dialect, dict[int, Any]()
     for part in _chunks(ids):
         statement = f"""
-SELECT id, queue, fingerprint, lock_name, limit_name, hold, batch_id, created_at, claimed_at,
+SELECT id, queue, fingerprint, lock_name, limit_name, ordered, hold, batch_id, created_at, claimed_at,
        {IS_CANCELLED} AS cancelled
   FROM rowlock_job t {dialect.index_hints.by_id}
  WHERE id {dialect.in_ids(part)} AND {dialect.is_still("pending")} {dialect.skip_locked() if lock else ""}"""

@@ -67,6 +67,9 @@ SELECT s.id FROM rowlock_signal s
 def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
     """Start a job's next run, in the transaction that has settled the last attempt of the previous one."""
     transitions.CONTINUE_AS_NEW.apply(conn, db, [id], **run.columns)
+    # The wait key says whether a claim checks the lock and the limit. It needs its own statement to see the new ones.
+    if "lock_name" in run.columns or "limit_name" in run.columns:
+        transitions.REJOIN.apply(conn, db, [id])
     conn.execute(_DELETE_STEPS, {"id": id})
     _carry_compensations(conn, id)
     ended = (

@@ -35,7 +35,8 @@ class StepsFeature(Feature):
 
     @override
     def enqueue_writes(self, db: SqlContext, jobs: NewJobs) -> EnqueueWrites | None:
-        ordered = [each for _, requests in jobs for each in requests if each.ordered and each.lock is not None]
+        # This includes calls without a lock, because their jobs can continue as new with one.
+        ordered = [each for _, requests in jobs for each in requests if each.ordered]
         if not ordered:
             return None
         batch_ids = {each.batch.id for each in ordered if each.batch is not None}
