@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -13,11 +14,14 @@ from rowlock.errors import ArgumentError, DeclarationError, StepError
 from rowlock.features.order import sql as order_sql
 from rowlock.model.suspects import Admit
 from rowlock.store import schema
+from rowlock.store.admin import in_turn
 from rowlock.store.jobs import limited
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import LIMITED, OUT_OF_TURN, JobVersion
 from rowlock.store.workers import write_alive
 from rowlock.testing import TestApp
+from rowlock.types import Problem
+from rowlock.worker.process.endpoint.backlog import Backlog
 from support.databases import Database
 from support.jobtable import JobTable
 from support.shop import Shop
@@ -391,6 +395,71 @@ def test_a_pass_releases_only_the_first_job_of_each_lock(table: JobTable, monkey
 
 
 # --- operators ----------------------------------------------------------------------------------------------------
+
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture
+def live(migrated_database: Database) -> Iterator[JobTable]:
+    """A table on the real clock, from which the metrics take their ages."""
+    with JobTable(migrated_database, real_time=True) as opened:
+        yield opened
+
+
+def waits(app: App) -> list[Problem]:
+    """Return what `status` says about the queue's wait, while a worker with one slot is alive."""
+    app.databases["default"].run(write_alive, "other:1", "0.1.0", {"default": 1})
+    return [each for each in app.status().problems if each.kind in ("backlog", "out_of_turn")]
+
+
+def hours_due(app: App) -> int:
+    [metric] = [each for each in Backlog(app).read() if each.name == "rowlock_oldest_due_seconds"]
+    return round(max(sample.value for sample in metric.samples) / 3600)
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("wait_key", [LIMITED, OUT_OF_TURN])
+def test_the_first_job_waits_from_the_end_of_its_predecessor(app: App, live: JobTable, wait_key: str) -> None:
+    # contract: F7, H6, O8
+    now = live.now()
+    [previous] = add(live, state="succeeded", finished_at=now)
+    add(live, lock="b", state="succeeded", finished_at=now)
+    add(live, ordered=None, state="succeeded", finished_at=now)
+    add(live, run_at=now - 5 * HOUR, wait_key=wait_key)
+    add(live, 3, run_at=now - 5 * HOUR, wait_key=OUT_OF_TURN)
+    assert ([each.kind for each in waits(app)], hours_due(app)) == (["out_of_turn"], 0)
+
+    for hours_ago, waited in ((2, 2), (7, 5)):
+        live.change(previous, finished_at=now - hours_ago * HOUR)
+        assert ([(each.kind, each.count) for each in waits(app)], hours_due(app)) == ([("backlog", 1)], waited)
+
+
+@pytest.mark.sql
+def test_many_lines_that_advance_are_a_backlog(app: App, live: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: F7, O8
+    monkeypatch.setattr(in_turn, "MAX_LINES", 2)
+    for lock, kind in (("a", "out_of_turn"), ("b", "out_of_turn"), ("c", "backlog")):
+        add(live, lock=lock, state="succeeded", finished_at=live.now())
+        add(live, lock=lock, run_at=live.now() - HOUR)
+        assert [each.kind for each in waits(app)] == [kind]
+
+
+@pytest.mark.sql
+def test_a_backlog_leaves_out_the_jobs_behind_a_back_off(app: App, live: JobTable) -> None:  # contract: F7, H6, O8
+    now = live.now()
+    add(live, run_at=now + HOUR, attempt=1)
+    add(live, 9, run_at=now - 5 * HOUR, wait_key=OUT_OF_TURN)
+    assert hours_due(app) == 0
+
+    # Two of the three jobs that could start wait for a lock, so more workers are the wrong advice.
+    live.add(run_at=now - 2 * HOUR)
+    add(live, lock="held", ordered=None, state="running", lease_expires_at=now + HOUR, claimed_at=now)
+    add(live, 2, lock="held", ordered=None, run_at=now - HOUR)
+    assert take(live) == []
+    [problem] = waits(app)
+    assert (problem.kind, problem.count, hours_due(app)) == ("backlog", 3, 2)
+    assert "2 for a lock" in problem.advice
 
 
 @pytest.mark.sql

@@ -22,16 +22,8 @@ from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.counts import MAX_ROWS, REST, survey
 from rowlock.store.admin.failures import FailureSummary, failures
-from rowlock.store.admin.stalled import (
-    MAX_FOUND,
-    DueVersion,
-    all_wait_for_their_turn,
-    due_versions,
-    has_ordered_jobs,
-    held_locks,
-    overruns,
-    parked_jobs,
-)
+from rowlock.store.admin.in_turn import has_ordered_jobs, in_turn
+from rowlock.store.admin.stalled import MAX_FOUND, DueVersion, due_versions, held_locks, overruns, parked_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
 from rowlock.store.sql_context import database_now
@@ -100,9 +92,11 @@ class Diagnosis:
         return due_versions(self._conn, self._db, self._now, queues, self._keep and self._keep + known)
 
     def _due(self, queue: QueueInfo) -> str:
-        oldest = queue.pending.oldest
+        return self._are_due(queue.pending.due, queue.pending.oldest, "row" if queue.table else "job")
+
+    def _are_due(self, count: int, oldest: datetime | None, noun: str) -> str:
         age = "" if oldest is None else f", the oldest for {about(self._now - oldest)}"
-        return f"{_are(queue.pending.due, 'row' if queue.table else 'job')} due{age}"
+        return f"{_are(count, noun)} due{age}"
 
     # --- jobs that don't start ----------------------------------------------------------------------------
 
@@ -194,23 +188,31 @@ class Diagnosis:
         """Describe a served queue whose oldest due job has exceeded the maximum wait."""
         name, due = queue.name, queue.pending.due
         may_be_ordered = not queue.table and self._has_ordered_jobs
-        if may_be_ordered and all_wait_for_their_turn(self._conn, self._db, name, self._now - self._max_wait):
-            summary = f"Ordered jobs in queue {name!r} wait for their turn: {self._due(queue)}"
-            advice = f"More workers won't help. `{self._db.program} jobs explain` names the job that one waits for."
-            return Problem(ProblemKind.OUT_OF_TURN, summary, advice, command, needs_attention=False, count=due)
-        summary = f"Queue {name!r} is behind: {self._due(queue)}"
-        return Problem(ProblemKind.BACKLOG, summary, self._why_behind(queue), command, count=due)
+        could_start = in_turn(self._conn, self._db, name, self._now) if may_be_ordered else None
+        if could_start is None:
+            return self._backlog(queue, due, self._due(queue), command)
+        if could_start.oldest is not None and self._older(could_start.oldest, self._max_wait):
+            what = self._are_due(could_start.due, could_start.oldest, "job")
+            return self._backlog(queue, could_start.due, what, command)
+        summary = f"Ordered jobs in queue {name!r} wait for their turn: {self._due(queue)}"
+        explain = f"`{self._db.program} jobs explain` names the job that one waits for"
+        advice = f"A lock's jobs run one at a time, however many workers there are. {explain}."
+        return Problem(ProblemKind.OUT_OF_TURN, summary, advice, command, needs_attention=False, count=due)
+
+    def _backlog(self, queue: QueueInfo, due: int, what: str, command: tuple[str, ...]) -> Problem:
+        summary = f"Queue {queue.name!r} is behind: {what}"
+        return Problem(ProblemKind.BACKLOG, summary, self._why_behind(queue, due), command, count=due)
 
     @cached_property
     def _has_ordered_jobs(self) -> bool:
         return has_ordered_jobs(self._conn, self._db)
 
-    def _why_behind(self, queue: QueueInfo) -> str:
+    def _why_behind(self, queue: QueueInfo, due: int) -> str:
         causes, slots = Counter[str](), self.slots[queue.name]
         for each in self._parked:
             if each.queue == queue.name:
                 causes["a lock" if each.limit is None else f"limit {each.limit!r}"] += each.jobs
-        if causes.total() >= queue.pending.due / 2:
+        if causes.total() >= due / 2:
             waiting = ", ".join(f"{jobs:,} for {cause}" for cause, jobs in causes.most_common(MAX_FOUND))
             return f"More workers won't help, because jobs are waiting for locks or limits: {waiting}."
         if self._vacuum_blocker:

@@ -17,8 +17,8 @@ from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.counts import name_or_rest, table_of
+from rowlock.store.admin.in_turn import has_ordered_jobs
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs import turns
 from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
 from rowlock.store.sql_context import SqlContext
@@ -122,22 +122,6 @@ def held_locks(
         if len(found) == MAX_FOUND:
             break
     return found
-
-
-def has_ordered_jobs(conn: Connection, db: SqlContext) -> bool:
-    """Return whether any job with an ordered lock is unfinished."""
-    return bool(fetch(conn, text(f"SELECT o.id {turns.ordered_jobs(db)} LIMIT 1")))
-
-
-def all_wait_for_their_turn(conn: Connection, db: SqlContext, queue: str, due_before: datetime) -> bool:
-    """Return whether each of a queue's jobs that was due before this time waits for an older job of its lock."""
-    # The wait key alone can't tell, because such a job is on its lock's wait list while an older one runs.
-    statement = text(f"""
-SELECT t.id FROM rowlock_job t {db.dialect.due_hint}
- WHERE t.state = 'pending' AND t.queue = :queue AND t.wait_key <> '{OUT_OF_TURN}' AND t.run_at < :before
-   AND (t.ordered IS NULL OR t.lock_name IS NULL OR t.id = {turns.id_in_line(db)})
- ORDER BY t.wait_key, t.priority, t.run_at LIMIT 1""")
-    return not fetch(conn, statement, {"queue": queue, "before": db.dialect.to_db(due_before)})
 
 
 def parked_jobs(conn: Connection, db: SqlContext, now: datetime, keep: int | None = None) -> list[Parked]:

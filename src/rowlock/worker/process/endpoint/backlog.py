@@ -6,6 +6,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import product
 from time import monotonic
@@ -18,9 +19,10 @@ from rowlock.model.log import log
 from rowlock.model.settlement import Phase, State
 from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
+from rowlock.store.admin.in_turn import has_ordered_jobs, in_turn
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs import sagas
-from rowlock.store.sql_context import with_lock_timeout
+from rowlock.store.sql_context import database_now, with_lock_timeout
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import describe_error, log_failure
 from rowlock.worker.monitoring.metrics import Metric, Sample, gauge
@@ -150,7 +152,17 @@ class Backlog:
 
 def _read(conn: Connection, db: Database) -> _Reading:
     alive = 0 if db.tenant is not None else sum(each.is_alive for each in workers.list_(conn, db))
-    return _Reading(list(counts(conn, db, STATES)), alive, sagas.stopped(conn, db)[0])
+    found = counts(conn, db, STATES)
+    if any(each.due for each in found) and has_ordered_jobs(conn, db):
+        now = database_now(conn, db)
+        found = [_with_age_in_turn(conn, db, each, now) if each.due else each for each in found]
+    return _Reading(found, alive, sagas.stopped(conn, db)[0])
+
+
+def _with_age_in_turn(conn: Connection, db: Database, count: Count, now: datetime) -> Count:
+    """Leave the wait for a turn out of a queue's age. Autoscalers read it, and no worker can shorten that wait."""
+    could_start = in_turn(conn, db, count.queue, now)
+    return count if could_start is None else replace(count, oldest=could_start.oldest)
 
 
 def _tenant_metrics(tenants: Collection[str], readings: Mapping[str, _Reading]) -> list[Metric]:
