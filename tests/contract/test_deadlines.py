@@ -358,7 +358,8 @@ def test_each_scheduled_run_has_its_own(shop: Shop, orders: Orders) -> None:
         ctx.cancel_after("1h")
         ctx.sleep("production", "90d")
 
-    orders.wait(0, 1, 0.1, 0.9)
+    next_midnight = shop.t.now.replace(hour=0, minute=0) + timedelta(days=1)
+    orders.wait(0, (next_midnight - shop.t.now) / timedelta(days=1) + 0.01, 0.1, 0.9)
     assert [each.category for each in orders.jobs.list().items] == [None, "missed_deadline"]
 
 
