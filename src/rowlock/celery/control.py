@@ -68,7 +68,7 @@ class Control(control.Control):
                 return self._inspection(command, revocations)
 
     def _inspection(self, command: str, revocations: Revocations) -> Callable[[WorkerInfo], object]:
-        """Return a function that gives a worker's reply to a command that changes nothing."""
+        """Return a function that gives a worker's reply to a read-only command. Raises `ArgumentError` for others."""
         match command:
             case "ping":
                 return lambda _: {"ok": "pong"}

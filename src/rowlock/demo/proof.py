@@ -125,6 +125,7 @@ def _saved_steps_ran_once(connection: sa.Connection) -> Proof:
 
 
 def _rollback_left_nothing(connection: sa.Connection) -> Proof:
+    """Check that the article "spiked" and its job don't exist. The demo has rolled their transaction back."""
     sql = """
         SELECT (SELECT count(*) FROM article WHERE slug = 'spiked') AS articles,
                (SELECT count(*) FROM rowlock_job WHERE key = 'publish:spiked') AS records
@@ -142,6 +143,7 @@ def _front_page_is_written(connection: sa.Connection, pages: Path) -> Proof:
 
 
 def _nothing_is_left(connection: sa.Connection) -> Proof:
+    """Check that every job has succeeded or is blocked. The job that the demo has damaged stays blocked."""
     rows = _query(
         connection, "SELECT state, count(*) AS records FROM rowlock_job GROUP BY state ORDER BY count(*) DESC"
     )

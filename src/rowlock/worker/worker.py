@@ -270,7 +270,7 @@ class Worker:
     # --- internals ----------------------------------------------------------------------------------------
 
     async def _build(self, slots: int | None = None, max_memory_mb: int | None = None) -> None:
-        """Create the `DatabaseWorker`s. `slots` overrides every queue's concurrency, unless it is None."""
+        """Create the `DatabaseWorker`s. Only a drain passes `slots`, which overrides every queue's concurrency."""
         await self.enter_lifespan()
         app = self._app
         names = [name for name in self.jobs if self._has_queues(name)]

@@ -228,6 +228,10 @@ def _with_pause(info: ScheduleInfo, rows: Sequence[ScheduleRow]) -> ScheduleInfo
 
 
 def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRow]) -> tuple[ScheduleState, str | None]:
+    """Return a schedule's state, and the cause if it is changed, gone or broken. The caller detects `ENDED`.
+
+    `own` is this application's declaration, if it has one. `rows` includes the rows under the schedule's aliases.
+    """
     if not rows:
         return ScheduleState.NEW, None
     if own and is_changed(own, rows):
@@ -304,7 +308,7 @@ def _unaccepted(conn: Connection, db: Database, app: AppView, *, follow: bool) -
 
 def _broken(conn: Connection, db: Database, resolver: Resolver, now: datetime) -> Iterator[Problem]:
     """Report the schedules that a worker has suspended, or whose stored call this application can't enqueue."""
-    # Declared schedules have no stored call, and so no fingerprint.
+    # Declared schedules have no stored call, and so no fingerprint. `suspended=False` includes the suspended ones.
     groups = [(problem, version) for problem, version in sql.versions(conn, suspended=False) if version.fingerprint]
     payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
     announced = sql.announced(conn, now) if groups else ()

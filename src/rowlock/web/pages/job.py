@@ -61,7 +61,7 @@ _BUTTONS = {"null": {"null": ""}, "bool": {"true": ": yes", "false": ": no"}}
 """The types of signals that need no text field, with each value and the end of its button's label."""
 
 
-def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[TimelineEntry]:
+def _attempt_timeline(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[TimelineEntry]:
     steps = [
         TimelineEntry(
             each.attempt, None, each.ended_at, each.started_at and each.ended_at - each.started_at, each.worker, each
@@ -115,6 +115,7 @@ def _reveal_values(page: PageContext, id: int, why: Explanation) -> dict[str, st
 
 def _cannot_run(why: Explanation) -> bool:
     """Return whether the job is blocked, and this program can't run it either."""
+    # If this program could run it, the remedies would include "replay_runnable".
     return why.reason is Reason.BLOCKED and why.facts["remedies"] == ["replay", "purge"]
 
 
@@ -164,7 +165,7 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
         phase=phase,
         summary=summary,
         details=details,
-        steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
+        steps=_attempt_timeline(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         saved=saved,
         timeline=sorted(saved.steps, key=lambda step: step.started_at)[-MAX_ROWS:],
         shown=MAX_ROWS,

@@ -226,7 +226,11 @@ async def _check_engines_match(db: Database, installation: str) -> None:
 
 
 def mode_of(app: AppView, mode: str | None) -> str:
-    """Return the mode: api, worker or all. Raises `StartRefused` if the application can't run in it."""
+    """Return the mode: api, worker or all. `mode` is the value of --mode, which comes before the settings.
+
+    "all" is narrowed to "api" or "worker" if the program has only that part. Raises `StartRefused` if the application
+    can't run in the mode, if the two sources conflict, or if a program with jobs and a settings file names no mode.
+    """
     of_file, origin = app.settings.runtime.mode, app.settings.origin
     if mode is not None and of_file not in (None, "all", mode):
         raise StartRefused(
@@ -236,7 +240,7 @@ def mode_of(app: AppView, mode: str | None) -> str:
     given = mode or of_file
     has_jobs = has_work(app)
     has_http = app.settings.http.app is not None
-    has_services = any(feature.has_work(app) for feature in features_of(app))
+    has_services = any(feature.has_work(app) for feature in features_of(app))  # such as retention's lifecycles
     if given is None and has_jobs and app.settings._source_file is not None:
         raise StartRefused(
             f"{origin}: runtime.mode is missing. Set it to what this deployment runs: api, worker or all."

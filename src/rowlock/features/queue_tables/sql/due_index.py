@@ -67,7 +67,10 @@ class DueIndex:
         """The number of subqueries in the last poll."""
 
     def due(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
-        """Return the index ranges that contain due rows, in claim order. Return None without a suitable index."""
+        """Return the index ranges that contain due rows, in claim order.
+
+        Return None without a suitable index, or once there are more than `MAX_LEVELS` priorities (levels).
+        """
         if self._run_at is None:
             return None
         if self._order is None:
@@ -120,7 +123,10 @@ class DueIndex:
         return [self._first(db, priority, *self._open, start, order=up_to_priority) for start in starts]
 
     def _probe(self, conn: Connection, probes: Sequence[ColumnElement[Any]]) -> Sequence[Any]:
-        """Return the values of these subqueries, from one statement. If it is slow, skip other formats for a while."""
+        """Return the values of these subqueries, from one statement.
+
+        If it is slow, polls leave out the ranges for timestamps in non-standard formats for a while.
+        """
         began = monotonic()
         answers = conn.execute(sa.select(*(probe.label(f"rl_{n}") for n, probe in enumerate(probes)))).one()
         took = monotonic() - began

@@ -63,6 +63,7 @@ class LeasedRows:
         return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
+        """Lock and lease up to `limit` due rows, and remember how to recognize their leases later."""
         with guarded(conn, db) as guards, unit(conn, db):
             leased_at = monotonic()
             locked = lock_rows(conn, db, self.queue, limit, skip, guards)
@@ -78,12 +79,12 @@ class LeasedRows:
             ]
 
             # Remember the rows before the commit, because its response may be lost.
-            if self._token is None:
+            if self._token is None:  # the table has no token column, so the deadline and attempt identify a lease
                 self._forget_ended()
                 for record, row in zip(records, rows, strict=True):
-                    self._deadlines[record.token] = _LeaseIdentity((deadline,), self._next(row))
+                    self._deadlines[record.token] = _LeaseIdentity((deadline,), self._attempt_after_claim(row))
             if skip.ticket and self._can_recognize_claim(conn, db):
-                skip.ticket.is_used = True
+                skip.ticket.is_used = True  # after a lost response, the worker asks `find_claimed` for these rows
                 self._sent[skip.ticket] = records
         return records
 
@@ -117,6 +118,7 @@ class LeasedRows:
         if self._token is not None:
             return True
         # If this claim is rolled back, another worker's can write the same deadline in whole seconds.
+        # So the lease column must store fractions of a second.
         return self.queue.unit(conn, db, self._lease).seconds == 0
 
     def find_claimed(self, conn: Connection, db: SqlContext, tickets: Sequence[ClaimTicket]) -> list[list[Claimed]]:
@@ -251,7 +253,7 @@ class LeasedRows:
         # A row that is released and immediately reclaimed can get the same deadline, so also compare `attempt`.
         return own.attempt is None or attempt == own.attempt
 
-    def _next(self, row: Any) -> int | None:
+    def _attempt_after_claim(self, row: Any) -> int | None:
         """Return the value of the row's `attempt` column after the claim, or None if unknown."""
         if self._attempt is None or not isinstance(row.rl_attempt, int | None):
             return None

@@ -54,6 +54,8 @@ FORCED_EXIT_S = 2.0
 """How long processes get to exit after a second signal, or after a first signal while they are still importing."""
 START_S = 60.0
 """The minimum startup timeout. It applies once any process has started successfully."""
+NO_SIGNAL = (0, 0.0)
+"""Stands in for the first signal's number and arrival time when the supervisor stops because of an error."""
 NO_PROCESS = Report(False, False, {"status": "starting", "loops": {}}, {})
 
 
@@ -205,7 +207,7 @@ class Supervisor:
         self._pause_s = 0.0
         self._next_at = 0.0
         self._stopping: tuple[int, float] | None = None
-        """The first signal, and when it came."""
+        """The first signal and when it came, or `NO_SIGNAL`. None until the supervisor begins to stop."""
         self._start_s = float("inf")
         """The startup timeout of a worker process. The first process has no timeout."""
         self._reported_at = monotonic()
@@ -340,7 +342,7 @@ class Supervisor:
             self._endpoint = Endpoint(host, port, answers(self._read))
         except StartRefused as error:
             log.error("%s", error)
-            self._code, self._stopping = 1, (0, 0.0)
+            self._code, self._stopping = 1, NO_SIGNAL
             self._end_all()
 
     def _read(self, _counts: bool) -> tuple[dict[str, Report], Families]:
@@ -386,9 +388,9 @@ class Supervisor:
             self._number -= 1
         elif has_startup_error and self._changes is not None:  # with --reload
             log.warning("the program can't start. Fix the error above, and the worker will restart when you save.")
-            self._next_at = float("inf")
+            self._next_at = float("inf")  # `run` resets this when a source file changes
         elif has_startup_error and not self._was_full:
-            self._code, self._stopping = code, (0, 0.0)  # a restart would repeat the logged startup error
+            self._code, self._stopping = code, NO_SIGNAL  # a restart would repeat the logged startup error
             self._end_all()
         else:
             self._schedule_restart(process, code)
