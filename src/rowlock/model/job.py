@@ -459,6 +459,7 @@ class ConfiguredJob(Generic[P, H]):
         return fields
 
     def _prepare(self, payload_max: int, args: Sequence[Any], kwargs: Mapping[str, Any], index: int = -1) -> Call:
+        """Encode one call's arguments. For errors, `index` is its position in `enqueue_many`, or -1 outside of that."""
         job = self._job
         parameters = job._parameters
         try:

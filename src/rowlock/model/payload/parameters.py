@@ -94,7 +94,10 @@ class Parameters(WireType[Arguments]):
         super().__init__(None, "the arguments", shape, recursive=compiler.recursive, runs_code=compiler.runs_code)
 
     def _marks_of_optional(self) -> dict[str, str]:
-        """Return the mark that each optional parameter adds to the fingerprint of a call that passes it."""
+        """Return the mark that each optional parameter adds to the fingerprint of a call that passes it.
+
+        If the marks would make the fingerprint too long, there are none.
+        """
         optional = sorted(self._shapes.keys() - self._required)
         if DIGITS + 1 + len(optional) > MAX_LENGTH:  # the signature's digits, a dash, and the marks
             return {}

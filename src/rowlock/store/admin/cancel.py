@@ -134,7 +134,10 @@ def _state_after(transition: Transition) -> State:
 
 
 def _refusals(conn: Connection, db: Database, rows: Rows) -> dict[int, str]:
-    """Return why some of these jobs can't compensate, although they are sagas that haven't begun to."""
+    """Return the reason for each saga that can't compensate.
+
+    Such a saga has passed its point of no return, or its abandoned handler may still be running.
+    """
     refused = still_running(conn, db, rows.values())
     for row in rows.values():
         if row.compensation == Compensation.PAST_POINT:
@@ -179,6 +182,7 @@ def _batch(
 
 
 def _needed(db: Database, ids: list[int]) -> Operation[dict[int, str]]:
+    """Return the jobs that only `force` may cancel, such as a saga's compensations, each with the reason."""
     found: dict[int, str] = yield Step(lambda conn: needed(conn, db, ids))
     if db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
         found.update((yield Step(lambda conn: needed(conn, db, ids), On.OUTSIDE_SNAPSHOT)))
@@ -216,7 +220,11 @@ def cancel_or_request(
     *,
     force: bool = False,
 ) -> CancelResult:
-    """Cancel jobs that were seen in these states, or write cancel requests. `entry` is the audit row's id."""
+    """Cancel the jobs that still match `filter`, or write cancel requests for them. Sagas may compensate instead.
+
+    `states` has each job's state as it was last read. In the result, `RUNNING` means that the job got a request, even
+    if it is pending. `entry` is the id of the audit row that an earlier batch wrote, or None.
+    """
     # A running job only gets a request, so its row needs no lock. But `force` changes that row, to drop compensations.
     to_lock = [id for id, state in states.items() if force or state != State.RUNNING]
     locked = _rows(conn, db, to_lock, lock=True)
@@ -227,13 +235,14 @@ def cancel_or_request(
         # Without the lock, `force` can't take back a point of no return, so its request would be discarded.
         refused = dict.fromkeys(_refusals(conn, db, _rows(conn, db, unlocked)), _BUSY)
     else:
+        # Check under the lock. Since it was read, a saga may have passed its point of no return, or been abandoned.
         refused = _refusals(conn, db, locked)
     allowed = matches - refused.keys()
 
     changed = {id: State.RUNNING for id in unlocked if id in allowed}
     changed |= _change_locked(conn, db, [row for row in locked.values() if row.id in allowed], force=force)
     freed_keys = {id: locked[id].key for id, state in changed.items() if state is State.CANCELLED}
-    remember(conn, db, freed_keys)
+    remember(conn, db, freed_keys)  # so that the caller's open transaction can enqueue these keys again
     _request_cancels(conn, db, changed, audit, force=force)
     if changed:
         entry = note_more(conn, db, Action.CANCEL, audit.forced(force), entry, len(changed))

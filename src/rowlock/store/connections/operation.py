@@ -123,9 +123,13 @@ async def _run_steps(
     joined: bool,
     is_patient: bool,
 ) -> T:
-    """Run each step, and send its result or exception back into the generator."""
+    """Run each step, and send its result or exception back into the generator. Retry it if `_may_repeat` allows.
+
+    `joined` says that there is a caller's connection. With `is_patient`, a call from a handler also retries after a
+    lock timeout, for up to one lease period.
+    """
     failed_on = On.CALLER
-    patient_since = monotonic() if is_patient else -inf
+    patient_since = monotonic() if is_patient else -inf  # with -inf, the time for waiting is already used up
     if not (joined or db.installation or db.has_checked_version):  # `check_database` covers a joined operation
         operation = _after_version_check(db, operation)
     with _explained(db, what, joined=joined, failed_on=lambda: failed_on):
@@ -203,7 +207,10 @@ def _do(conn: Connection, db: Database, step: Step) -> Any:
 
 
 def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, joined: bool, since: float) -> bool:
-    """Return whether to retry the step, because the server has rolled back Rowlock's own transaction."""
+    """Return whether to retry the step, after a conflict, a lock timeout or an idle timeout.
+
+    Only Rowlock's own transactions are retried. `since` is the monotonic time from which waiting for locks counts.
+    """
     is_own_transaction = step.on is On.OWN or (step.on is On.CALLER and not joined)
     if not is_own_transaction:
         return False

@@ -114,7 +114,10 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Cancelled
 
 
 def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], existing: set[int]) -> list[MovedJob]:
-    """Apply and delete the requests of the `loose` jobs, which no worker held. Return the jobs that are cancelled."""
+    """Apply and delete the requests of the `loose` jobs, which no worker held. Return the jobs that are cancelled.
+
+    Sagas compensate instead, and aren't returned. Locked rows are skipped. A job that isn't in `existing` was deleted.
+    """
     if not (ids := lock_requests(conn, db, loose)):
         return []
     # Lock the jobs too, so that they can't be replayed meanwhile.

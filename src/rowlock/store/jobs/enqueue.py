@@ -43,7 +43,7 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
     feature_writes = _feature_writes(db, jobs.values())
     if caller is not None:
         if not feature_writes:
-            written = yield from _join_unchecked(db, jobs)
+            written = yield from _try_self_checking_insert(db, jobs)
             if written:
                 return written
         yield from check_database(db)
@@ -53,6 +53,7 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
     insertions = {job: Insertion(db, *each) for job, each in jobs.items()}
     first = next(iter(insertions.values()))
     has_several_parts = bool(feature_writes) or len(insertions) > 1
+    # A `windowed` insert has a `dedupe_for` window. It may have to delete its row again, as a late duplicate.
     has_several_statements = has_several_parts or first.windowed or len(first.requests) > 1
     if caller is not None and has_several_statements:
         is_autocommit = yield Step(db.dialect.enqueue.is_autocommit)
@@ -142,7 +143,7 @@ def check_order(requests: Requests) -> None:
                 )
 
 
-def _join_unchecked(db: Database, jobs: _ByJob) -> Operation[Results]:
+def _try_self_checking_insert(db: Database, jobs: _ByJob) -> Operation[Results]:
     """Try an INSERT that checks the caller's database itself, which saves a round trip. Return nothing if it can't."""
     if not db.dialect.enqueue.checks_database or len(jobs) != 1:
         return {}

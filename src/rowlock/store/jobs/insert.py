@@ -140,7 +140,7 @@ class Insertion:
             self._write(conn)
             return
         self._begin()
-        if self.windowed:  # look for duplicates first, which may avoid a transaction
+        if self.windowed:  # `dedupe_for` applies. Look for duplicates first, which may avoid a transaction
             self._find_duplicates(conn)
             if not self._keyed and not self._plain:
                 return
@@ -151,7 +151,7 @@ class Insertion:
 
     def join(self, conn: Connection) -> bool:
         """Write in a caller's transaction. Returns whether `remove_duplicates` must follow."""
-        # A snapshot lacks the jobs that have succeeded since it began.
+        # With `dedupe_for`, succeeded jobs are duplicates too. A snapshot lacks those that succeeded after it began.
         may_miss_duplicates = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
         if self._keyed:
             self._find_duplicates(conn)
@@ -184,7 +184,7 @@ class Insertion:
                 is_uncommitted = active is None  # a key has an uncommitted enqueue, maybe the caller's own
                 try:
                     if active is None:
-                        self._resolve_own_keys(own, conn)
+                        self._resolve_callers_keys(own, conn)
                     else:
                         self._resolve_committed_keys(own, conn, active)
                 except DBAPIError as error:
@@ -197,7 +197,7 @@ class Insertion:
             self._raise_after_deadline()
         return None
 
-    def _resolve_own_keys(self, own: Connection, conn: Connection) -> None:
+    def _resolve_callers_keys(self, own: Connection, conn: Connection) -> None:
         """Insert the keys that the caller's transaction has freed, and find those that it has enqueued."""
         self._reuse_freed_keys(own, conn)
         self._record_duplicates(self._db.dialect.enqueue.find_own_now(own, conn, self.job.names, sorted(self._keyed)))

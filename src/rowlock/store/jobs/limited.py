@@ -167,7 +167,7 @@ class _Claim:
             if each.id in too_early:
                 out_of_turn.append(each)
                 continue
-            if each.wait_key == READY:
+            if each.wait_key == READY:  # it has no lock or limit, so leave its slot to the ordinary claim
                 plain += 1
             elif self._capacity.left(each.lock_name, each.limit_name):
                 self._capacity.take(each.lock_name, each.limit_name)
@@ -176,7 +176,7 @@ class _Claim:
                 rest = front[front.index(each) :]
                 return _Choice(chosen, blocked, list(filter(self._lists.is_misplaced, rest)), out_of_turn, plain)
             else:
-                if each.wait_key == LIMITED:
+                if each.wait_key == LIMITED:  # it isn't on a wait list yet
                     blocked.append(each)
                 continue
             self._suspects = self._suspects.after([each.suspicion])

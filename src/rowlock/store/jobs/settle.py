@@ -93,7 +93,7 @@ def _read_cancels_and_sagas(
     A request doesn't count if the settlement `_is_decided`.
     Delete the requests that came after a point of no return, because they can never take effect.
     """
-    requested = _cancelled(conn, db, [s.id for s in unfinished if not _is_decided(s)])
+    requested = _with_cancel_request(conn, db, [s.id for s in unfinished if not _is_decided(s)])
     may_end = [s.id for s in unfinished if s.id in requested or s.gives_up or s.abandoned]
     compensations = sagas.among(conn, db, may_end)
     past_point = [id_ for id_, value in compensations.items() if value == Compensation.PAST_POINT]
@@ -122,7 +122,7 @@ def _plan(settlements: Sequence[Settlement], requested: set[int], compensations:
     return _Plan(to_write, to_compensate, cancelled, requeued)
 
 
-def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
+def _with_cancel_request(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
     """Return the ids that have a cancel request."""
     found: set[int] = set()
     for part in batched(ids, db.dialect.max_batch):
@@ -137,7 +137,7 @@ def _is_decided(settlement: Settlement) -> bool:
 
 def _final(s: Settlement, saga: str | None, *, is_requested: bool) -> Settlement:
     """Return the settlement to write, given the `compensation` of a saga, and whether the job has a cancel request."""
-    if saga and s.abandoned:  # nothing compensates beside the handler, so a person has to decide
+    if saga and s.abandoned:  # compensations must not overlap a handler that still runs, so a person has to decide
         if s.state not in {State.DEAD, State.CANCELLED}:
             return s
         return Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.ABANDONED, summary=s.summary)
@@ -153,7 +153,7 @@ def _final(s: Settlement, saga: str | None, *, is_requested: bool) -> Settlement
 
 
 def _compensate(conn: Connection, db: SqlContext, ending: Settlement, *, wait: bool) -> bool:
-    """Write a saga's settlement, and begin its compensations. Return whether the job was still held."""
+    """Write a saga's settlement, and begin its compensations. Return False if `_write` has skipped the job."""
     pending = msgspec.structs.replace(ending, state=State.PENDING)
     with db.transaction(conn):
         is_held = ending.id in _write(conn, db, [pending], wait=wait)
@@ -163,7 +163,10 @@ def _compensate(conn: Connection, db: SqlContext, ending: Settlement, *, wait: b
 
 
 def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, wait: bool) -> set[int]:
-    """Write with one statement for each kind of outcome. Return the ids of the records that were still held."""
+    """Write with one statement for each kind of outcome. Return the ids of the records that were written.
+
+    A record is skipped if its lease is lost, or if its row is locked and `wait` isn't set.
+    """
     kinds = _values_by_kind(db, settlements)
     done: set[int] = set()
     # Commits are SQLite's bottleneck, so use one transaction for all kinds.
@@ -197,7 +200,10 @@ def _values_by_kind(db: SqlContext, settlements: Sequence[Settlement]) -> dict[_
 
 
 def _write_related_rows(conn: Connection, db: SqlContext, kind: _Kind, settled: Sequence[Settlement]) -> None:
-    """Write the attachments or the failed attempts, in the transaction that has settled their jobs."""
+    """Write the attachments or the failed attempts, in the transaction that has settled their jobs.
+
+    If another job repeats a job's work, as for Celery's `retry`, also pass the error on to that job.
+    """
     if kind.has_attachment:
         attachments.save(conn, db, [Attached(s.id, s.token, s.attachment) for s in settled if s.attachment is not None])
     else:

@@ -80,7 +80,7 @@ class TransactionalRun:
                     transaction = stack.enter_context(self._transactions.open(attempt))
                 stack.enter_context(self._joined(transaction))
                 attempt.in_thread(self._fail)
-                if settlements := self._committed_with():
+                if settlements := self._prepare_commit():
                     for _ in self._settle(transaction, settlements):
                         time.sleep(RETRY_S)
         except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
@@ -104,7 +104,7 @@ class TransactionalRun:
                         raise
                 if attempt.stop.level >= StopLevel.INTERRUPTED:
                     transaction.dropped = True
-                settlements = self._committed_with()
+                settlements = self._prepare_commit()
                 if settlements and transaction.dropped:
                     # The handler finished despite being cancelled, but a statement may have been interrupted.
                     self._abort(Cancelled() if attempt.stop.cancelled else Interrupted(started=True))
@@ -152,10 +152,11 @@ class TransactionalRun:
         while await cancellable(conn.run_sync(lambda _: next(waits, False))):  # noqa: ASYNC110 - polls a row lock
             await asyncio.sleep(RETRY_S)
 
-    def _committed_with(self) -> list[Settlement]:
+    def _prepare_commit(self) -> list[Settlement]:
         """Return the settlements to commit with the handler's work, or an empty list to roll it back.
 
         If a batch handler returns one outcome per record, its work is committed whatever those outcomes are.
+        Before a commit, the attempts become `COMMITTING`. If a claim is lost, the outcome is dropped instead.
         """
         attempt, end = self._attempt, self._attempt.end
         if not isinstance(end, (Returned, Raised)):

@@ -193,7 +193,10 @@ class Slots:
                     await self.until(lambda: self.resources.draining or self.running.keys().isdisjoint(newest))
 
     def _prepare(self, attempt: Attempt, unseen_s: float) -> bool:
-        """Decode the record's input. Return False if it was settled or requeued instead of being run."""
+        """Decode the record's input. Return False if it was settled or requeued instead of being run.
+
+        `unseen_s` is the time since a poll last found nothing due.
+        """
         record, series = attempt.record, attempt.series
         if record.cancelled:  # a cancel request arrived before this claim
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
@@ -271,7 +274,7 @@ class Slots:
             self._notify_change()
 
     def settled(self, attempt: Attempt, settlement: Settlement, result: SettleResult) -> None:
-        """Update metrics and emit events for a settlement's result."""
+        """Stop tracking a settled record. Then update metrics and emit events, or log that its claim was lost."""
         if not attempt.closed:  # the settlement was committed together with the handler's work
             self.settler.drop(attempt)
             attempt.transition(Trigger.CLOSE)

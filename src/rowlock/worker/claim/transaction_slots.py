@@ -169,7 +169,11 @@ class WriterClaimer:
         return await self._claimer.peek()
 
     async def claim(self, limit: int) -> int:
-        """Claim due records for at most `limit` slots."""
+        """Claim due records for at most `limit` slots. Return how many were started.
+
+        A transactional record needs the writer slot, and normally comes last. From time to time it goes first, so that
+        it doesn't starve.
+        """
         await self._claimer.prepare()
         writer = self.writer
         began = monotonic()

@@ -80,6 +80,11 @@ class ClaimHooks(Dialect):
         suspects: Admit,
         also: FencedUpdate | None,
     ) -> ClaimResult:
+        """Claim at most `limit` due jobs that have no lock or limit, normally in two round trips.
+
+        `also` settles finished jobs with the same commit. Of the jobs whose previous attempt crashed, only `suspects`
+        are taken. If the first candidates don't fill the limit and may hide due jobs, more statements follow.
+        """
         if source.by_version or db.in_transaction(conn):
             return super().claim(conn, db, source, limit, suspects, also)
         nonce = source.use_nonce()
@@ -87,13 +92,15 @@ class ClaimHooks(Dialect):
         params = parameters(db, source, [READY]) | {"nonce": nonce, "claimed_by": source.claimed_by}
         params |= {"limit": limit, "limit0": window, "last": window - 1}
         with db.transaction(conn, scripted=True):
-            last, due, held = self._begin_and_lock(conn, db, suspects, also, params)
+            # `held` has the ids of the jobs in `also` that are locked now, and can be settled.
+            last_candidate, due, held = self._begin_and_lock(conn, db, suspects, also, params)
             claimed = _claimed(suspects.among(due, lambda row: row.suspicion), source, nonce)
-            saw_all = len(due) < limit and not _may_hide_due_jobs(last)
+            saw_all = len(due) < limit and not _may_hide_due_jobs(last_candidate)
             writes: list[str] = []
             if saw_all or len(claimed) == limit:
                 writes = self._start(db, claimed)
-            elif last is not None and not last.is_due:  # future jobs may hide due ones of a lower priority
+            elif last_candidate is not None and not last_candidate.is_due:
+                # Future jobs may hide due ones of a lower priority.
                 candidates = self._read_by_priority(conn, db, source, READY, limit, suspects=suspects)
                 claimed = self._claim_candidates(conn, db, source, candidates, limit, suspects)
             else:  # locked jobs or suspects may hide others
@@ -124,6 +131,7 @@ class ClaimHooks(Dialect):
 
         last, due = results[1].rows, results[2].rows
         running = results[3].rows if tokens else ()
+        # Ending a job frees its key. `has_key` says that the key's index entry is locked too, or that there is none.
         held = {row.id for row in running if row.token == tokens[row.id] and row.has_key}
         return _Locked(last[0] if last else None, due, held)
 
