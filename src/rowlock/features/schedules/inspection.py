@@ -308,8 +308,9 @@ def _unaccepted(conn: Connection, db: Database, app: AppView, *, follow: bool) -
 
 def _broken(conn: Connection, db: Database, resolver: Resolver, now: datetime) -> Iterator[Problem]:
     """Report the schedules that a worker has suspended, or whose stored call this application can't enqueue."""
-    # Declared schedules have no stored call, and so no fingerprint. `suspended=False` includes the suspended ones.
-    groups = [(problem, version) for problem, version in sql.versions(conn, suspended=False) if version.fingerprint]
+    # Declared schedules have no stored call, and so no fingerprint.
+    stored = sql.versions(conn, only_suspended=False)
+    groups = [(problem, version) for problem, version in stored if version.fingerprint]
     payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
     announced = sql.announced(conn, now) if groups else ()
     for suspended_for, version in groups:

@@ -134,7 +134,7 @@ class Scheduler(Service):
 
     def _runnable_again(self, conn: Connection, db: Database) -> list[tuple[str, JobVersion]]:
         """Return the groups of suspended schedules that this worker can run or skip. INVALID is retried at startup."""
-        groups = sql.versions(conn, suspended=True)
+        groups = sql.versions(conn, only_suspended=True)
         payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
         names = {name for job in self._context.jobs for name in job._names}
         return [

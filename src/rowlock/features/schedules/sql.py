@@ -228,10 +228,10 @@ def skipping(conn: Connection, at_least: int) -> list[ScheduleRow]:
     return _rows(conn, _SELECT.where(*where).order_by(c.skipped.desc()).limit(_CHUNK))
 
 
-def versions(conn: Connection, *, suspended: bool) -> list[tuple[str, JobVersion]]:
+def versions(conn: Connection, *, only_suspended: bool) -> list[tuple[str, JobVersion]]:
     """Group the schedules, or only the suspended ones, by problem and job version. Declared ones have no payload."""
     statement = select(c.problem, c.job, c.fingerprint).distinct()  # a count would rule out a loose index scan
-    rows = fetch(conn, statement.where(c.problem > "") if suspended else statement)
+    rows = fetch(conn, statement.where(c.problem > "") if only_suspended else statement)
     return [(row.problem, JobVersion(as_str(row.job), row.fingerprint)) for row in rows]
 
 

@@ -1,7 +1,7 @@
 """Cancel jobs. Pending jobs are cancelled immediately, and running jobs get a request in `rowlock_cancel`.
 
-Cancelling never locks or waits for a running job. A pending job that another transaction has locked is treated as
-running. A saga compensates, also if it is dead or blocked, unless it has passed its point of no return.
+Cancelling never waits for a running job, and only `force` locks one. A pending job that another transaction has locked
+is treated as running. A saga compensates, also if it is dead or blocked, unless it has passed its point of no return.
 """
 
 from __future__ import annotations
@@ -236,6 +236,7 @@ def cancel_or_request(
         refused = dict.fromkeys(_refusals(conn, db, _rows(conn, db, unlocked)), _BUSY)
     else:
         # Check under the lock. Since it was read, a saga may have passed its point of no return, or been abandoned.
+        # An unlocked job needs no check, because a request that comes too late is discarded.
         refused = _refusals(conn, db, locked)
     allowed = matches - refused.keys()
 

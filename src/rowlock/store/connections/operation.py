@@ -125,8 +125,8 @@ async def _run_steps(
 ) -> T:
     """Run each step, and send its result or exception back into the generator. Retry it if `_may_repeat` allows.
 
-    `joined` says that there is a caller's connection. With `is_patient`, a call from a handler also retries after a
-    lock timeout, for up to one lease period.
+    `joined` says that there is a caller's connection. With `is_patient`, a call from a handler also retries its own
+    transaction after a server's lock timeout, for up to one lease period.
     """
     failed_on = On.CALLER
     patient_since = monotonic() if is_patient else -inf  # with -inf, the time for waiting is already used up

@@ -181,7 +181,7 @@ def _join_all(
     except GeneratorExit:  # nobody would run another step
         raise
     except BaseException as error:  # the caller may catch it and commit, also a cancellation that its timeout caused
-        is_undone = yield from _undo(db, insertions, caller, error)
+        is_undone = yield from _undo(db, insertions, caller, error)  # if not, the abort has undone everything
         if is_undone and has_related_rows and isinstance(error, DBAPIError) and not _is_explained(db, error):
             raise TransactionConflict(
                 "An enqueue has failed halfway, and a debounced call or a batch's member may be left in your "

@@ -58,7 +58,7 @@ def settle(
         if settlement.id in compensating:
             results[index] = SettleResult.COMPENSATING
         elif settlement.id in plan.requeued and results[index] is SettleResult.SETTLED:
-            results[index] = SettleResult.REQUEUED
+            results[index] = SettleResult.REQUEUED  # its cancel came after the point of no return, so it goes on
     return results
 
 
