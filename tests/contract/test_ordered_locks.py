@@ -272,11 +272,14 @@ def test_a_compensation_runs_in_its_sagas_turn(e: Events) -> None:  # contract: 
 
 @pytest.mark.parametrize("through", ["grandchild", "child", "compensation"])
 @pytest.mark.parametrize(
-    ("options", "reason"), [({"lock": "b"}, "another ordered lock"), ({"key": "k"}, "can't have a key")]
+    ("lock", "key", "reason"),
+    [("b", None, "another ordered lock"), ("a", "k", "can't have a key"), (None, "k", "can't have a key")],
 )
-def test_a_descendant_that_could_deadlock_is_refused(e: Events, through: str, options: Any, reason: str) -> None:
+def test_a_descendant_that_could_deadlock_is_refused(
+    e: Events, through: str, lock: str | None, key: str | None, reason: str
+) -> None:
     # contract: F8
-    call = e.ordered.using(**options).prepare("refused")
+    call = e.ordered.using(key=key).prepare("refused", lock=lock)
 
     @e.job()
     def between(ctx: Context) -> None:

@@ -33,7 +33,7 @@ Arguments = Annotated[
     str, typer.Option(metavar="JSON", help="The job's arguments by name, or - to read them from standard input.")
 ]
 Key = Annotated[
-    str | None, typer.Option(metavar="TEXT", help="Enqueue nothing if an active job has this key.", show_default=False)
+    str | None, typer.Option(metavar="TEXT", help="Enqueue nothing if a job still holds this key.", show_default=False)
 ]
 Queue = Annotated[str | None, typer.Option(metavar="NAME", help="Another queue than the job's.", show_default=False)]
 Wait = Annotated[

@@ -42,17 +42,17 @@ def turn_of(conn: Connection, job_id: int) -> str | None:
 
 def check(job: Job[Any, Any], request: EnqueueRequest, turn: str) -> None:
     """Raise `ArgumentError` if a workflow with the ordered lock `turn` could wait forever for this call."""
-    if not request.ordered or request.lock is None:
+    if not request.ordered:
         return
-    if request.lock != turn:
+    if request.lock not in (None, turn):
         raise ArgumentError(
             f"Job {job.name!r} has another ordered lock than the workflow that would wait for it. Two such workflows "
             "could wait for each other forever. Use the workflow's lock, or enqueue the job in a step without waiting."
         )
-    if request.key is not None:
+    if request.key is not None:  # also without a lock, because the key's job can have one
         raise ArgumentError(
-            f"Job {job.name!r} has its workflow's ordered lock, so it can't have a key. The key could belong to a job "
-            "that waits for this workflow's end. Remove the key."
+            f"Job {job.name!r} is ordered, and so is its workflow, so it can't have a key. The key could belong to a "
+            "job that waits for this workflow's end. Remove the key."
         )
 
 
