@@ -438,6 +438,16 @@ def test_the_first_job_waits_from_the_end_of_its_predecessor(app: App, live: Job
         assert ([(each.kind, each.count) for each in waits(app)], hours_due(app)) == ([("backlog", 1)], waited)
 
 
+def test_an_autoscaler_sees_the_job_of_a_killed_worker(app: App, live: JobTable) -> None:  # contract: F7, H6
+    """The FAQ advises to keep a worker while jobs are due or running."""
+    long_ago = live.now() - HOUR
+    add(live, state="running", claimed_at=long_ago, lease_expires_at=long_ago)
+    add(live, 2, run_at=long_ago, wait_key=OUT_OF_TURN)
+    [jobs] = [each for each in Backlog(app).read() if each.name == "rowlock_jobs"]
+    counts = {sample.labels["state"]: sample.value for sample in jobs.samples if sample.value}
+    assert (counts, hours_due(app)) == ({"due": 2, "running": 1}, 0)
+
+
 @pytest.mark.sql
 def test_many_lines_that_advance_are_a_backlog(app: App, live: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: F7, O8
