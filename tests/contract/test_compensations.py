@@ -778,6 +778,39 @@ def test_a_forced_cancel_drops_the_rest(sagas: Sagas, state: str) -> None:  # co
 
 
 @pytest.mark.sql
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="U22: SQLite has no row locks")
+@pytest.mark.parametrize(("what", "after"), [("saga", []), ("compensating saga", []), ("compensation", ["release"])])
+def test_a_forced_cancel_is_refused_while_it_can_not_drop_the_compensations(
+    sagas: Sagas, database: Database, what: str, after: list[str]
+) -> None:  # contract: U22
+    saga = target = sagas.begin()
+    if what != "saga":
+        sagas.failing.add("refund")
+        sagas.jobs.cancel(saga)
+        sagas.t.drain()
+        sagas.failing.clear()
+    if what == "compensation":
+        target = sagas.jobs.list(job="undo").items[0].id
+    with Blocker(database) as other:
+        other.lock_row("rowlock_job", id=target)
+        with pytest.raises(InvalidState):
+            sagas.jobs.cancel(target, force=True)
+        result = sagas.jobs.cancel(ids=[target], force=True)
+        assert (result.count, result.refused) == (0, 1)
+    assert sagas.jobs.cancel(target, force=True) == "cancelled"
+    assert (sagas.end(saga)[0], sagas.calls) == ("cancelled", BEGUN + after)
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O4: SQLite has no row locks")
+def test_a_forced_cancel_of_a_plain_job_needs_no_lock(sagas: Sagas, database: Database) -> None:  # contract: O4
+    id = sagas.undo.enqueue("not a compensation").id
+    with Blocker(database) as other:
+        other.lock_row("rowlock_job", id=id)
+        assert sagas.jobs.cancel(id, force=True) == "running"
+    assert (sagas.end(id)[0], sagas.calls) == ("cancelled", [])
+
+
+@pytest.mark.sql
 def test_a_forced_cancel_also_stops_the_compensation_that_has_begun(sagas: Sagas) -> None:  # contract: U22
     sagas.failing.add("refund")
     sagas.jobs.cancel(id := sagas.begin())

@@ -420,7 +420,8 @@ class StoredJobs:
             ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it, or it is a compensation, or it has
-                passed its point of no return, or a live worker has abandoned its handler.
+                passed its point of no return, or a live worker has abandoned its handler. With `force`, another
+                transaction has locked the row of this saga or compensation, so try again.
         """
         return self._change(Action.CANCEL, id, **options).run(connection, "jobs.cancel")
 

@@ -323,7 +323,8 @@ def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *,
     if result.conflicts:
         more = f". Skipped {result.conflicts}, because another active job has the same key"
     if result.refused:
-        more += f". Skipped {counted(result.refused, 'saga')} past the point of no return, or with an abandoned handler"
+        why = "past the point of no return, with an abandoned handler, or locked by another transaction"
+        more += f". Skipped {counted(result.refused, 'saga')} {why}"
     if result.unknown:
         more += f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
     if len(result.new_ids) == 1:

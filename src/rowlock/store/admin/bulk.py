@@ -62,7 +62,10 @@ class BulkResult:
     new_ids: tuple[int, ...] = field(default=(), compare=False, repr=False)
     """The jobs that `rerun` created, in the order of `ids`."""
     refused: int = 0
-    """The number of sagas that `cancel` skipped: past their point of no return, or with an abandoned handler."""
+    """The number of sagas that `cancel` skipped: past their point of no return, or with an abandoned handler.
+
+    With `force`, it counts the sagas and compensations whose row another transaction has locked. Try those again.
+    """
 
 
 class Change(ABC):

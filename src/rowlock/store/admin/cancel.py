@@ -36,7 +36,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import On, Operation, Step, atomically
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
-from rowlock.store.jobs import transitions
+from rowlock.store.jobs import sagas, transitions
 from rowlock.store.jobs.freed_keys import remember
 from rowlock.store.jobs.transitions import ACTIVE, DEAD_LETTERS, Transition
 from rowlock.store.types import uncached
@@ -58,7 +58,7 @@ class CancelResult(NamedTuple):
     seen: Rows
     """The rows before the change. Those that were locked are current, also in an older snapshot."""
     refused: Mapping[int, str] = {}
-    """Why some sagas can't compensate."""
+    """Why some sagas can't compensate, or with `force`, can't drop their compensations now."""
 
 
 def cancel_one(
@@ -232,8 +232,8 @@ def cancel_or_request(
     # Running jobs get a request. So does a pending job that another transaction has locked, maybe to claim it.
     unlocked = [id for id in matches - locked.keys() if states[id] in ACTIVE]
     if force:
-        # Without the lock, `force` can't take back a point of no return, so its request would be discarded.
-        refused = dict.fromkeys(_refusals(conn, db, _rows(conn, db, unlocked)), _BUSY)
+        # Without the lock, `force` can't drop compensations or a point of no return. A mere request would compensate.
+        refused = dict.fromkeys(_sagas_and_compensations(conn, db, unlocked), _BUSY)
     else:
         # Check under the lock. Since it was read, a saga may have passed its point of no return, or been abandoned.
         # An unlocked job needs no check, because a request that comes too late is discarded.
@@ -248,6 +248,13 @@ def cancel_or_request(
     if changed:
         entry = note_more(conn, db, Action.CANCEL, audit.forced(force), entry, len(changed))
     return CancelResult(changed, entry, locked, refused)
+
+
+def _sagas_and_compensations(conn: Connection, db: Database, ids: list[int]) -> set[int]:
+    """Return those of the jobs that are sagas, or run a saga's compensation."""
+    if not ids:
+        return set()
+    return {*sagas.among(conn, db, ids), *needed(conn, db, ids)}
 
 
 def _matches_now(conn: Connection, db: Database, filter: Filter, states: Mapping[int, str], locked: Rows) -> set[int]:

@@ -37,7 +37,7 @@ def settle(
     Set `repeated` when retrying after a lost response. A job that has this token but is no longer running then counts
     as settled by the earlier try.
     """
-    # Cancel requests only affect unfinished work, so skip the queries if every attempt succeeded.
+    # A cancel request can't change a success, unless it is a saga's. So most settlements need no query for requests.
     unfinished = [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]
     if unfinished:
         requested, compensations = _read_cancels_and_sagas(conn, db, unfinished)
