@@ -801,6 +801,17 @@ def test_a_forced_cancel_is_refused_while_it_can_not_drop_the_compensations(
     assert (sagas.end(saga)[0], sagas.calls) == ("cancelled", BEGUN + after)
 
 
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="U22: SQLite has no row locks")
+def test_a_forced_cancel_counts_a_dead_saga_that_it_can_not_lock(sagas: Sagas, database: Database) -> None:
+    # contract: U22
+    id = sagas.stuck()[0]
+    with Blocker(database) as other:
+        other.lock_row("rowlock_job", id=id)
+        result = sagas.jobs.cancel(state="dead", force=True)
+        assert (result.count, result.refused) == (0, 1)
+    assert sagas.jobs.cancel(state="dead", force=True).ids == (id,)
+
+
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O4: SQLite has no row locks")
 def test_a_forced_cancel_of_a_plain_job_needs_no_lock(sagas: Sagas, database: Database) -> None:  # contract: O4
     id = sagas.undo.enqueue("not a compensation").id

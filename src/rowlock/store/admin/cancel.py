@@ -229,18 +229,18 @@ def cancel_or_request(
     to_lock = [id for id, state in states.items() if force or state != State.RUNNING]
     locked = _rows(conn, db, to_lock, lock=True)
     matches = _matches_now(conn, db, filter, states, locked)
-    # Running jobs get a request. So does a pending job that another transaction has locked, maybe to claim it.
-    unlocked = [id for id in matches - locked.keys() if states[id] in ACTIVE]
+    without_our_lock = sorted(matches - locked.keys())
     if force:
         # Without the lock, `force` can't drop compensations or a point of no return. A mere request would compensate.
-        refused = dict.fromkeys(_sagas_and_compensations(conn, db, unlocked), _BUSY)
+        refused = dict.fromkeys(_sagas_and_compensations(conn, db, without_our_lock), _BUSY)
     else:
         # Check under the lock. Since it was read, a saga may have passed its point of no return, or been abandoned.
-        # An unlocked job needs no check, because a request that comes too late is discarded.
+        # The other jobs need no check, because a request that comes too late is discarded.
         refused = _refusals(conn, db, locked)
     allowed = matches - refused.keys()
 
-    changed = {id: State.RUNNING for id in unlocked if id in allowed}
+    # Running jobs get a request. So does a pending job that another transaction has locked, maybe to claim it.
+    changed = {id: State.RUNNING for id in without_our_lock if id in allowed and states[id] in ACTIVE}
     changed |= _change_locked(conn, db, [row for row in locked.values() if row.id in allowed], force=force)
     freed_keys = {id: locked[id].key for id, state in changed.items() if state is State.CANCELLED}
     remember(conn, db, freed_keys)  # so that the caller's open transaction can enqueue these keys again
