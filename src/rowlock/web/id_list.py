@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
@@ -11,6 +12,7 @@ from urllib.parse import quote, unquote
 from starlette.exceptions import HTTPException
 
 MAX_IDS = 250_000
+_URL_SAFE_BASE64 = re.compile(r"[A-Za-z0-9_=-]*")
 
 
 def pack(ids: Mapping[str, list[int]]) -> str:
@@ -26,6 +28,8 @@ def pack(ids: Mapping[str, list[int]]) -> str:
 def unpack(packed: str) -> dict[str, list[int]]:
     """Decode the ids of each database, in ascending order. Raises HTTPException (400) if the list is corrupt."""
     damaged = HTTPException(400, "The form's list of jobs is damaged. Open the preview again.")
+    if not _URL_SAFE_BASE64.fullmatch(packed):  # the decoder would skip other characters, or warn of them
+        raise damaged
     reader = zlib.decompressobj()
     try:
         lines = reader.decompress(urlsafe_b64decode(packed), 20 * MAX_IDS).splitlines()
