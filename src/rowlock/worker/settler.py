@@ -73,7 +73,7 @@ class Settler(Service):
         self._in_doubt: set[str] = set()
         """Tokens of settlements whose statement failed. The write may still have been committed."""
         self._singles: dict[str, asyncio.Task[None]] = {}
-        self._claiming: set[object] = set()
+        self._will_claim: set[object] = set()
         """The queues' `Slots` that will claim again as soon as a slot is free."""
         self._deferred: dict[int, Entry] = {}
         self._defer_timer: asyncio.TimerHandle | None = None
@@ -202,9 +202,9 @@ class Settler(Service):
         Such a claim can write successful settlements in its own transaction. See `deferred_for_claim`.
         """
         if expected:
-            self._claiming.add(slots)
-        elif slots in self._claiming:
-            self._claiming.remove(slots)
+            self._will_claim.add(slots)
+        elif slots in self._will_claim:
+            self._will_claim.remove(slots)
             self._stop_deferring()
 
     @contextmanager
@@ -243,7 +243,7 @@ class Settler(Service):
         attempt, settlement = entry
         if self._waiting:  # the settler is about to write anyway
             return False
-        if attempt.owner not in self._claiming:
+        if attempt.owner not in self._will_claim:  # its queue may not claim again soon
             return False
         # A claim only marks jobs as succeeded. It stores nothing else, and reads no cancel request for them.
         is_plain_success = (

@@ -51,8 +51,8 @@ def check(job: Job[Any, Any], request: EnqueueRequest, turn: str) -> None:
         )
     if request.key is not None:  # also without a lock, because the key's job can have one
         raise ArgumentError(
-            f"Job {job.name!r} is ordered, and so is its workflow, so it can't have a key. The key could belong to a "
-            "job that waits for this workflow's end. Remove the key."
+            f"Job {job.name!r} is ordered and part of an ordered workflow, so it can't have a key. The key could "
+            "belong to a job that waits for this workflow's end. Remove the key."
         )
 
 

@@ -34,8 +34,8 @@ _ByJob = dict[Job[Any, Any], tuple[InsertPolicy, Sequence[EnqueueRequest]]]
 def enqueue(db: Database, requests: Requests, caller: Connection | None = None) -> Operation[Results]:
     """Insert jobs atomically. With `caller`, use its transaction and don't commit it.
 
-    Without a caller, the jobs are committed on return. Raises `ArgumentError`, `DatabaseBusy`, the errors of
-    `operation.run`, and any error with which a feature rejects the enqueue.
+    Without a caller, or with one in autocommit mode, the jobs are committed on return. Raises `ArgumentError`,
+    `DatabaseBusy`, the errors of `operation.run`, and any error with which a feature rejects the enqueue.
     """
     _check_expiry(db, requests)
     check_order(requests)

@@ -38,9 +38,9 @@ def settle(
     as settled by the earlier try.
     """
     # A cancel request can't change a success, unless it is a saga's. So most settlements need no query for requests.
-    unfinished = [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]
-    if unfinished:
-        requested, compensations = _read_cancels_and_sagas(conn, db, unfinished)
+    may_change = [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]
+    if may_change:
+        requested, compensations = _read_cancels_and_sagas(conn, db, may_change)
         plan = _plan(settlements, requested, compensations)
     else:
         plan = _Plan(to_write=settlements)
@@ -86,15 +86,15 @@ class _Plan(NamedTuple):
 
 
 def _read_cancels_and_sagas(
-    conn: Connection, db: SqlContext, unfinished: Sequence[Settlement]
+    conn: Connection, db: SqlContext, settlements: Sequence[Settlement]
 ) -> tuple[set[int], dict[int, str]]:
     """Return the jobs that have a cancel request, and the `compensation` of each saga that may end now.
 
     A request doesn't count if the settlement `_is_decided`.
     Delete the requests that came after a point of no return, because they can never take effect.
     """
-    requested = _with_cancel_request(conn, db, [s.id for s in unfinished if not _is_decided(s)])
-    may_end = [s.id for s in unfinished if s.id in requested or s.gives_up or s.abandoned]
+    requested = _with_cancel_request(conn, db, [s.id for s in settlements if not _is_decided(s)])
+    may_end = [s.id for s in settlements if s.id in requested or s.gives_up or s.abandoned]
     compensations = sagas.among(conn, db, may_end)
     past_point = [id_ for id_, value in compensations.items() if value == Compensation.PAST_POINT]
     discard_late(conn, db, past_point)

@@ -82,8 +82,8 @@ class ClaimHooks(Dialect):
     ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit, normally in two round trips.
 
-        `also` settles finished jobs with the same commit. Of the jobs whose previous attempt crashed, only `suspects`
-        are taken. If the first candidates don't fill the limit and may hide due jobs, more statements follow.
+        `also` settles finished jobs with the same commit. `suspects` says whether to take jobs whose last attempt
+        crashed. If the first candidates don't fill the limit and may hide due jobs, more statements follow.
         """
         if source.by_version or db.in_transaction(conn):
             return super().claim(conn, db, source, limit, suspects, also)
