@@ -52,6 +52,7 @@ PRIVATE = {
     "django.db.transaction:Atomic": "_from_testcase",
     "django.test.utils": "_TestState",
     "django.test.utils:setup_test_environment": "saved_data",
+    "rowlock.django.compat:TaskResult": "_return_value",  # Django's class, or its backport's
     "uvicorn:Server": "capture_signals lifespan startup",
     "uvicorn.lifespan.on:LifespanOn": "logger shutdown",
     "uvicorn.protocols.http.h11_impl:H11Protocol": "cycle loop on_response_complete transport",
@@ -67,8 +68,8 @@ ADDED_IN = {
     ("sqlalchemy", "_async_soft_close"): "2.0.44",
 }
 """The names that a library's lowest allowed version lacks, with the version from which Rowlock needs them."""
-PUBLIC = {"_asdict", "_exit", "_fields", "_get_current_object", "_make", "_mapping", "_replace"}
-"""Documented despite their underscore: by named tuples, `os`, Werkzeug's proxies and SQLAlchemy's rows."""
+PUBLIC = {"_asdict", "_exit", "_fields", "_get_current_object", "_make", "_mapping", "_replace", "_types_namespace"}
+"""Documented despite their underscore: by named tuples, `os`, Werkzeug's proxies, SQLAlchemy's rows and pydantic."""
 
 LISTED = [(owner, name) for owner, names in PRIVATE.items() for name in names.split()]
 SOURCE = Path(rowlock.__file__).parent
@@ -120,6 +121,8 @@ def foreign_names(code: Iterable[str]) -> set[str]:
                 used.add(node.attr)
             case ast.Call(func=ast.Name(id="getattr" | "hasattr" | "setattr"), args=[_, ast.Constant(value=name), *_]):
                 used.add(name)
+            case ast.keyword(arg=str(name)):
+                used.add(name)
             case ast.ImportFrom(module=str(module)) if not module.startswith("rowlock"):
                 used |= {*module.split("."), *(each.name for each in node.names)}
             case ast.Import():
@@ -153,12 +156,12 @@ def test_each_kind_of_use_is_found() -> None:
     code = """
 import pool._a
 from pool import _b
-pool._c(); pool._d = 1; hasattr(pool, "_e")
+pool._c(); pool._d = 1; hasattr(pool, "_e"); pool.make(_i=1)
 class Paced(Pool):
     def _f(self): super()._f(); self._g = self._h; self._own()
     def _own(self): ...
 """
-    assert foreign_names([code]) == {"_a", "_b", "_c", "_d", "_e", "_f", "_g", "_h"}
+    assert foreign_names([code]) == {"_a", "_b", "_c", "_d", "_e", "_f", "_g", "_h", "_i"}
 
 
 def test_the_list_has_no_other_name(code: list[str]) -> None:
