@@ -1,7 +1,7 @@
 # A fresh clone needs only make and Python 3.11 or newer. Each target installs what it needs.
 define HELP
 make demo      two workers, one of which is killed; INPUT=path names a folder of Markdown
-make test      the main tests, in under three minutes; FILES="…" runs all cases of these files; SUITE=list shows more
+make test      the main tests, in two to four minutes; FILES="…" runs all cases of these files; SUITE=list shows more
 make check     formatting, lint, branches, types and layers
 make fmt       formats the code
 make api       rewrites tests/unit/public_api.txt, after you change a signature, a setting, a command or a metric

@@ -19,11 +19,11 @@ jobs:
   test:
     name: ${{ matrix.part }}
     runs-on: ubuntu-latest
-    # Debian 12 has the versions of PostgreSQL, MariaDB and SQLite that the README names.
+    # Debian 12 has the versions of PostgreSQL, MariaDB and SQLite that docs/is-it-for-me/stability.md names.
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=6g # tests kill process trees, and keep throw-away servers in /dev/shm
-    # On two cores, `rest` takes 10 to 15 minutes. Installing the packages, MySQL and .venv takes a few more.
+    # On two cores, `rest` takes 10 to 20 minutes. Installing the packages, MySQL and .venv takes a few more.
     timeout-minutes: 45
     strategy:
       fail-fast: false
