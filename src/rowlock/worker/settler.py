@@ -259,7 +259,7 @@ class Settler(Service):
             return False
         if attempt.record.limited:  # other jobs may be waiting for its lock or limit
             return False
-        return settlement.id not in self._deferred  # results are keyed by id
+        return settlement.id not in self._deferred  # it has room for one attempt of each job
 
     def _take_deferred(self) -> list[Entry]:
         if self._defer_timer is not None:

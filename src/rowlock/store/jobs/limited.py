@@ -108,7 +108,10 @@ class _Claim:
         return claimed
 
     def _fill_slots(self, limit: int) -> list[Claimed]:
-        """Return the claimed jobs. Each round reads the front of the queue, and claims or parks its jobs."""
+        """Claim and return jobs that have a lock or a limit. Each round reads the queue's front, and claims or parks.
+
+        Plain jobs that are ahead of them keep their slots, but it is the ordinary claim that takes those jobs.
+        """
         claimed: list[Claimed] = []
         lists = self._lists.take_turn()
         window = limit + 2 * MAX_BLOCKED
@@ -123,6 +126,7 @@ class _Claim:
 
             if len(claimed) >= limit or monotonic() > deadline:
                 return claimed
+            # A job that moves off a wait list uncovers the next one. A `LIMITED` job wasn't on any list.
             has_shortened_a_list = choice.misplaced or any(each.wait_key != LIMITED for each in choice.out_of_turn)
             if has_shortened_a_list or len(taken) < len(choice.chosen):
                 continue  # try other jobs for the unfilled slots

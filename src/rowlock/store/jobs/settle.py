@@ -37,7 +37,8 @@ def settle(
     Set `repeated` when retrying after a lost response. A job that has this token but is no longer running then counts
     as settled by the earlier try.
     """
-    # A cancel request can't change a success, unless it is a saga's. So most settlements need no query for requests.
+    # A settlement can change if its job has a cancel request, or is a saga that gives up or is abandoned. A success
+    # stays, unless a saga is cancelled before its point of no return. So most settlements need no query here.
     may_change = [s for s in settlements if s.state is not State.SUCCEEDED or s.yields_to_cancel]
     if may_change:
         requested, compensations = _read_cancels_and_sagas(conn, db, may_change)

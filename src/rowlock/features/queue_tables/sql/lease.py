@@ -64,7 +64,7 @@ class LeasedRows:
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Lock and lease up to `limit` due rows, and remember how to recognize their leases later."""
-        # In a FIFO table, `lock_rows` also locks the rows' groups. `guarded` releases those after the transaction.
+        # In a FIFO table, `lock_rows` may also lock groups. `guarded` frees the locks that outlast the transaction.
         with guarded(conn, db) as guards, unit(conn, db):
             leased_at = monotonic()
             locked = lock_rows(conn, db, self.queue, limit, skip, guards)

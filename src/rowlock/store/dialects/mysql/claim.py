@@ -82,7 +82,7 @@ class ClaimHooks(Dialect):
     ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit, normally in two round trips.
 
-        `also` settles finished jobs with the same commit. `suspects` says whether to take jobs whose last attempt
+        `also` settles finished jobs with the same commit. `suspects` limits the jobs whose last attempt
         crashed. If the first candidates don't fill the limit and may hide due jobs, more statements follow.
         """
         if source.by_version or db.in_transaction(conn):
@@ -96,7 +96,7 @@ class ClaimHooks(Dialect):
             last_candidate, due, held = self._begin_and_lock(conn, db, suspects, also, params)
             claimed = _claimed(suspects.among(due, lambda row: row.suspicion), source, nonce)
             saw_all = len(due) < limit and not _may_hide_due_jobs(last_candidate)
-            writes: list[str] = []
+            writes: list[str] = []  # sent with the commit; the two slower ways below start their jobs themselves
             if saw_all or len(claimed) == limit:
                 writes = self._start(db, claimed)
             elif last_candidate is not None and not last_candidate.is_due:
