@@ -42,7 +42,7 @@ What the tables say
   ok      a source that failed twice was retried    job #: # attempts failed, # published
   ok      a damaged payload was set aside           job #: corrupt_payload, # attempts spent
   ok      X took over what X held                   job #: attempt # died, # published; takeover in # s
-  ok      saved steps didn't run again              starts of collect: #, lay out: #, send: #
+  ok      saved steps didn't run again              starts of collect: #, lay out: #; of the unsaved send: #
   ok      a rollback has left no traces             # articles, # jobs
   ok      the front page is written                 job #: succeeded
   ok      nothing is left undone                    # succeeded, # blocked

@@ -120,8 +120,8 @@ def _saved_steps_ran_once(connection: sa.Connection) -> Proof:
     """Check that the two saved steps have started once, and only the interrupted one again."""
     *saved, last = _query(connection, "SELECT name, count(*) AS starts FROM stage GROUP BY name ORDER BY min(id)")
     held = [row.starts for row in saved] == [1, 1] and last.starts > 1
-    shown = ", ".join(f"{row.name}: {row.starts}" for row in (*saved, last))
-    return Proof(held, "saved steps didn't run again", f"starts of {shown}")
+    shown = ", ".join(f"{row.name}: {row.starts}" for row in saved)
+    return Proof(held, "saved steps didn't run again", f"starts of {shown}; of the unsaved {last.name}: {last.starts}")
 
 
 def _rollback_left_nothing(connection: sa.Connection) -> Proof:
