@@ -1,7 +1,8 @@
 """Cancel jobs. Pending jobs are cancelled immediately, and running jobs get a request in `rowlock_cancel`.
 
-Cancelling never waits for a running job, and only `force` locks one. A pending job that another transaction has locked
-is treated as running. A saga compensates, also if it is dead or blocked, unless it has passed its point of no return.
+Cancelling never waits for a running job, and only `force` needs its lock. A pending job that another transaction has
+locked is treated as running. A saga compensates, also if it is dead or blocked, unless it has passed its point of no
+return.
 """
 
 from __future__ import annotations
@@ -234,8 +235,8 @@ def cancel_or_request(
         # Without the lock, `force` can't drop compensations or a point of no return. A mere request would compensate.
         refused = dict.fromkeys(_sagas_and_compensations(conn, db, without_our_lock), _BUSY)
     else:
-        # Check under the lock. Since it was read, a saga may have passed its point of no return, or been abandoned.
-        # The other jobs need no check, because a request that comes too late is discarded.
+        # Check under the lock. Since it was read, a saga may have passed its point of no return, or been abandoned
+        # by a worker that still lives. The other jobs need no check, because a late request is discarded.
         refused = _refusals(conn, db, locked)
     allowed = matches - refused.keys()
 

@@ -1,4 +1,4 @@
-"""Write the attempts' outcomes. Only this module writes a `Settlement` to the job table.
+"""Write the attempts' outcomes. Only this module turns a `Settlement` into an update of the job table.
 
 One statement settles all records with the same kind of outcome. It changes a record only if the id, the token and the
 state match and the lease hasn't expired.

@@ -3,8 +3,8 @@
 A locking read locks every row that it examines, even with SKIP LOCKED. A sorted read that returned 5 rows locked 3,000,
 and the next worker got none.
 
-A claim takes two round trips, also if it settles other jobs. The first begins a transaction and locks the rows. The
-second changes them and commits.
+A claim normally takes two round trips, also if it settles other jobs. The first begins a transaction and locks the
+rows. The second changes them and commits.
 """
 
 from __future__ import annotations
