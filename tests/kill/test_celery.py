@@ -840,6 +840,7 @@ celery.config_from_object("django.conf:settings", namespace="CELERY")
 attach(celery)
 """
 TASKS = """
+import time
 from celery import shared_task
 from django.db import transaction
 from shop.models import Note
@@ -859,6 +860,9 @@ def book(self):
     Note.objects.create(text=f"try {self.request.retries}")
     if not self.request.retries:
         raise self.retry(countdown=0)
+    # Celery stores RETRY after it has sent the retry. With any broker, this backend lets that overwrite a SUCCESS.
+    while self.AsyncResult(self.request.id).state != "RETRY":
+        time.sleep(0.05)
 """
 
 
