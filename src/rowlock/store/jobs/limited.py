@@ -113,7 +113,7 @@ class _Claim:
         Plain jobs that are ahead of them keep their slots, but it is the ordinary claim that takes those jobs.
         """
         claimed: list[Claimed] = []
-        lists = self._lists.take_turn()
+        lists = self._lists.take_turn()  # this queue's wait lists that can start a job now
         window = limit + 2 * MAX_BLOCKED
         deadline = monotonic() + MAX_CLAIM_S  # other workers may be waiting for the limit lock
         while True:
