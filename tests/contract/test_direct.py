@@ -145,7 +145,9 @@ async def test_a_claim_takes_two_round_trips(
     # contract: L6
     monkeypatch.setattr("rowlock.store.connections.pool.IDLE_BEFORE_CHECK", 3600)  # a check is a round trip, too
     source = table.source()
-    target: Any = proxy.url + ("?read_timeout=30" if given == "URL for PyMySQL" else "")
+    target: Any = proxy.url
+    if given == "URL for PyMySQL":
+        target += ("&" if "?" in target else "?") + "read_timeout=30"
     url = sa.make_url(proxy.url).set(drivername=f"mysql+{given}", query={"charset": "utf8mb4"})
     if given == "mysqldb":
         pytest.importorskip("MySQLdb")
