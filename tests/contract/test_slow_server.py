@@ -197,6 +197,8 @@ async def test_a_read_only_server_gets_few_logins(
     job = endless(live).enqueue()
     async with live.worker():
         await wait_until_async(lambda: live.told("claimed"))
+        # The loops' first rounds aren't spaced. On a busy machine, they can come seconds after the claim.
+        await wait_until_async(lambda: all(loop["beat"] for loop in live.app.health()["loops"].values()))
         monkeypatch.setattr(type(live.store.dialect.connector), "read_only_query", "SELECT true")
         live.store.trust.note_read_only()
         await work_for(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Coroutine
 from typing import Any
 
 import pytest
@@ -41,6 +42,16 @@ class Idle(background_service.Service):
         return self._pause_s
 
 
+def simulate(story: Coroutine[Any, Any, None], monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimulatedTime()
+    loop = asyncio.SelectorEventLoop(clock)
+    monkeypatch.setattr(loop, "time", lambda: clock.now)
+    for module in (background_service, poller):
+        monkeypatch.setattr(module, "monotonic", loop.time)
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(story)
+
+
 @pytest.mark.parametrize(("pause_s", "max_rounds"), [(POLL_S, 5), (20 * POLL_S, 1)])
 @pytest.mark.parametrize("statement_s", [0.002, 0.03, 0.1])
 @pytest.mark.parametrize("lag", [0.5, 1.5])
@@ -49,7 +60,7 @@ def test_a_service_in_step_with_the_poller_stops_polling(
 ) -> None:
     # contract: K3
     db: Any = ScriptedDatabase(seconds_until_work=lambda probes: asyncio.sleep(statement_s, [math.inf] * len(probes)))
-    outage, health, clock = Outage(db, Events(Hooks())), Health(), SimulatedTime()
+    outage, health = Outage(db, Events(Hooks())), Health()
     service = Idle(db, ServiceHealth(outage, health.beat("idle")), statement_s, pause_s)
     shared = poller.Poller(db, ServiceHealth(outage, health.beat("poller")), [service], poll_s=POLL_S)
 
@@ -60,14 +71,32 @@ def test_a_service_in_step_with_the_poller_stops_polling(
         await asyncio.sleep(100 * POLL_S)
         await end_all(tasks)
 
-    loop = asyncio.SelectorEventLoop(clock)
-    monkeypatch.setattr(loop, "time", lambda: clock.now)
-    for module in (background_service, poller):
-        monkeypatch.setattr(module, "monotonic", loop.time)
-    with asyncio.Runner(loop_factory=lambda: loop) as runner:
-        runner.run(run_for_100_polls())
+    simulate(run_for_100_polls(), monkeypatch)
     assert service.rounds <= max_rounds
     assert len(db.called("seconds_until_work")) <= 100
+
+
+def test_services_wait_for_a_poll_that_a_read_only_server_has_put_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: V2
+    db: Any = ScriptedDatabase(seconds_until_work=lambda probes: asyncio.sleep(0.002, [math.inf] * len(probes)))
+    outage, health = Outage(db, Events(Hooks())), Health()
+    service = Idle(db, ServiceHealth(outage, health.beat("idle")), 0.002, POLL_S)
+    shared = poller.Poller(db, ServiceHealth(outage, health.beat("poller")), [service], poll_s=POLL_S)
+
+    async def story() -> None:
+        serving, polling = asyncio.create_task(service.run()), asyncio.create_task(shared.run())
+        await asyncio.sleep(40.5 * POLL_S)  # between two polls
+        db.round_trip.is_read_only = True
+        before = service.rounds
+        await asyncio.sleep(30)
+        assert service.rounds == before
+
+        await end_all([polling])  # as in a shutdown, when the service must poll for itself
+        await asyncio.sleep(30)
+        assert service.rounds > before
+        await end_all([serving])
+
+    simulate(story(), monkeypatch)
 
 
 async def test_a_service_that_waits_for_the_poller_is_overdue_but_not_stuck() -> None:  # contract: H1
