@@ -28,7 +28,7 @@ from sqlalchemy.engine import URL
 from support.urls import plain, sync_url
 from support.waiting import wait_until
 
-CACHE = Path(__file__).parents[2] / ".cache"
+CACHE = Path(__file__).parents[2] / ".venvs/data"  # not in .cache, which the test of `make docs` empties
 BINARIES = {"postgresql": "ROWLOCK_TEST_POSTGRES", "mysql": "ROWLOCK_TEST_MYSQLD"}
 RAM_DISK_GIB = 4
 
