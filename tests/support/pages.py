@@ -13,9 +13,10 @@ of ```console and ```shell go to bash and must end with 0. A comment before a bl
 
 Readers don't see these comments. So a file's name is also in the first line of its block, or for JSON in the text.
 
-Guides show no tests. They are proven in two ways:
+Guides show no tests. They are proven in three ways:
 
     job.state  # => "pending"        the expression must be reached, and equal this literal
+    <!-- docs: output above -->      the block before has printed these lines, in this order, and maybe more
     <!-- docs: check NAME -->        needs no block, and calls this function of the page's module in support/checks/
 """
 
@@ -34,7 +35,9 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
 from dataclasses import dataclass
+from io import StringIO
 from pathlib import Path
 from types import ModuleType
 
@@ -128,6 +131,15 @@ def checks_of(page: Path) -> dict[str, Callable[[ModuleType], None]]:
     return {key: function for key, function in functions if function.__module__ == name}
 
 
+def require_lines(block: Block, printed: str, where: str) -> None:
+    """Raise BadPage unless the block's lines were printed, in their order."""
+    remaining = printed
+    for line in block.code.splitlines():
+        if line not in remaining:
+            raise BadPage(f"{where}: {line!r} is missing or out of order in:\n{printed}")
+        remaining = remaining.partition(line)[2]
+
+
 class Results(ast.NodeTransformer):
     """The results that a block's `# =>` comments state. It wraps their expressions in calls of `compare`."""
 
@@ -160,6 +172,7 @@ class Page:
         self.env = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
     def run(self) -> None:
+        printed = ""
         with asyncio.Runner() as runner:
             for block in blocks(self.path.read_text(encoding="utf-8")):
                 where = f"{self.path.name}:{block.line}"
@@ -170,11 +183,14 @@ class Page:
                 elif block.verb in ("file", "append"):
                     block.save(Path.cwd())
                     importlib.invalidate_caches()  # or an import within the same moment doesn't see the new file
+                elif block.verb == "output" and block.rest == "above":
+                    require_lines(block, printed, where)
                 elif block.language == "python":
-                    self._python(block, where, runner)
+                    with redirect_stdout(StringIO()) as output:
+                        self._python(block, where, runner)
+                    printed = output.getvalue()
                 else:
-                    for command in commands(block.code):
-                        self._command(command, block, where)
+                    printed = "".join(self._command(command, block, where) for command in commands(block.code))
 
     def _python(self, block: Block, where: str, runner: asyncio.Runner) -> None:
         source = "\n" * (block.line - 1) + block.code  # so that a traceback shows the page's own lines
@@ -197,7 +213,7 @@ class Page:
         if results.unchecked:
             raise BadPage(f"{self.path.name}:{min(results.unchecked)}: no expression gave this result")
 
-    def _command(self, command: str, block: Block, where: str) -> None:
+    def _command(self, command: str, block: Block, where: str) -> str:
         until = block.rest if block.verb == "until" else None
         expected = int(block.rest) if block.verb == "exit" else 0
         with tempfile.TemporaryDirectory() as folder:
@@ -215,6 +231,7 @@ class Page:
             raise BadPage(f"{where}: `{command}` ended with {code}, not {expected}. It printed:\n{printed}")
         if until and until not in printed:
             raise BadPage(f"{where}: `{command}` ended without printing {until!r}. It printed:\n{printed}")
+        return printed
 
     def _started(self, command: str, log: Path, *, alone: bool) -> Forked | subprocess.Popen[bytes]:
         log.touch()

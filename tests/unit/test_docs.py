@@ -148,6 +148,7 @@ def test_a_good_page_passes(tmp_path: Path) -> None:
         ("```console\n$ false\n```\n", "`false` ended with 1, not 0"),
         ("<!-- docs: raises ValueError -->\n```python\npass\n```\n", "without the ValueError"),
         ("<!-- docs: until ready -->\n```console\n$ true\n```\n", "without printing 'ready'"),
+        ("```python\nprint(1, 2)\n```\n<!-- docs: output above -->\n```text\n2\n1\n```\n", "'1' is missing"),
         ("<!-- docs: perhaps -->\n```python\n```\n", "not a marker"),
     ],
 )
