@@ -129,6 +129,7 @@ nav:
       - Schedule rules: reference/schedule-rules.md
       - Workflow rules: reference/workflow-rules.md
       - Django options: reference/django-options.md
+      - Deployment details: reference/deployment-details.md
       - Settings: reference/settings.md
       - Commands: reference/cli.md
       - Errors: reference/errors.md
