@@ -126,6 +126,7 @@ nav:
           - Sentry: guides/watch-and-repair/sentry.md
   - Reference:
       - Job options and context: reference/job-options.md
+      - Transaction rules: reference/transaction-rules.md
       - Schedule rules: reference/schedule-rules.md
       - Workflow rules: reference/workflow-rules.md
       - Django options: reference/django-options.md

@@ -196,9 +196,13 @@ def test_a_call_becomes_one_job_that_ends_with_its_effect(recipe: Recipe, name: 
 
 @slow
 @every_fault
-@pytest.mark.parametrize(("name", "arguments"), [("add_bonus", [7]), ("add_gift", [])])
-def test_a_transactional_job_writes_once(recipe: Recipe, name: str, arguments: list[int], fault: str) -> None:
-    getattr(recipe.load("transactions.md"), name).enqueue(*arguments)
+@pytest.mark.parametrize(
+    ("page", "name", "arguments"), [("transactions.md", "add_bonus", [7]), ("transaction-rules.md", "add_gift", [])]
+)
+def test_a_transactional_job_writes_once(
+    recipe: Recipe, page: str, name: str, arguments: list[int], fault: str
+) -> None:
+    getattr(recipe.load(page), name).enqueue(*arguments)
     recipe.plan(fault, f"{name}(")
     assert recipe.finish() == {"succeeded": 2 if name == "add_gift" else 1}  # a gift gets an invoice
     assert recipe.column("SELECT cents FROM customer_order") == [0]
@@ -217,7 +221,7 @@ CALLERS = {
     "tutorial": ("tutorial_shop", None, "orders"),
     "session": ("transactions.md", "cents=1200", "customer_order"),
     "sqlite3": ("transactions.md", "import sqlite3", "customer_order"),
-    "Peewee": ("transactions.md", "peewee", None),
+    "Peewee": ("transaction-rules.md", "peewee", None),
 }
 
 
@@ -324,7 +328,7 @@ def test_a_detached_job_outlasts_its_killed_caller(recipe: Recipe) -> None:
 
 
 def test_savepoints_on_sqlite_roll_back_and_work_beside_a_worker(recipe: Recipe) -> None:
-    shop = recipe.load("transactions.md")
+    shop = recipe.load("transaction-rules.md")
     with Session(shop.engine) as session:
         with session.begin_nested():
             shop.send_invoice.using(session).enqueue(1)
@@ -339,7 +343,7 @@ def test_savepoints_on_sqlite_roll_back_and_work_beside_a_worker(recipe: Recipe)
 
 
 async def test_savepoints_roll_back_with_aiosqlite(recipe: Recipe, async_engine: Any) -> None:
-    shop = recipe.load("transactions.md")
+    shop = recipe.load("transaction-rules.md")
     async with async_engine() as engine:
         sa.event.listen(engine.sync_engine, "savepoint", shop.begin_first)
         async with engine.connect() as connection, connection.begin_nested():

@@ -117,7 +117,7 @@ class Recipe:
         """Write the files of a page or an example. `page.py` gets a page's other declarations, and then `more`."""
         declarations = []
         if name.endswith(".md"):
-            [path] = [*ROOT.glob(name), *ROOT.glob(f"docs/guides/*/{name}")]
+            [path] = [*ROOT.glob(name), *ROOT.glob(f"docs/guides/*/{name}"), *ROOT.glob(f"docs/reference/{name}")]
             for block in pages.blocks(path.read_text(encoding="utf-8")):
                 if block.verb in {"file", "append"}:
                     block.save(self.folder)

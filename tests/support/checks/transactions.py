@@ -31,13 +31,3 @@ def a_failed_attempt_adds_no_bonus(page: Any) -> None:
             t.advance(minutes=1)
             with Session(t.engine()) as session:
                 assert sorted(order.id for order in session.query(page.Order)) == expected
-
-
-def the_helper_saves_its_order(page: Any) -> None:
-    with TestApp(page.app) as t:
-        page.Order.metadata.create_all(t.engine())
-        page.add_gift.enqueue()
-        t.drain()
-        with Session(t.engine()) as session:
-            assert session.query(page.Order).count() == 1
-        t.assert_enqueued(page.send_invoice, state="succeeded")
