@@ -136,7 +136,7 @@ def call_the_bank(ctx):
 """
     recipe.load("retries.md", client).refund.enqueue(7)
     recipe.finish()
-    assert recipe.table.ends() == {"page.refund": ("dead", 5, "failed")}
+    assert recipe.table.ends() == {"shop.refund": ("dead", 5, "failed")}
 
 
 @slow
@@ -148,8 +148,8 @@ def test_an_outage_is_retried_and_a_declined_card_is_not(recipe: Recipe) -> None
         recipe.app.jobs.replay(state="dead")
         recipe.finish()
         assert recipe.table.ends() == {
-            "page.charge": ("dead", 10, "failed"),
-            "page.record_payment": ("dead", 1, "rejected"),
+            "shop.charge": ("dead", 10, "failed"),
+            "shop.record_payment": ("dead", 1, "rejected"),
         }
 
 
