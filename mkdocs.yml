@@ -129,6 +129,7 @@ nav:
       - Transaction rules: reference/transaction-rules.md
       - Schedule rules: reference/schedule-rules.md
       - Workflow rules: reference/workflow-rules.md
+      - Testing rules: reference/testing-rules.md
       - Django options: reference/django-options.md
       - Deployment details: reference/deployment-details.md
       - Settings: reference/settings.md

@@ -54,7 +54,7 @@ def test_only_pages_on_testing_show_tests() -> None:
             text = re.sub(r"^#+ Tests\b.*?(?=^##|\Z)", "", text, flags=re.DOTALL | re.MULTILINE)
         elif page.parent.name == "is-it-for-me":  # describes the test kit, among other things
             text = "".join(block.code for block in pages.blocks(text))
-        if page.name not in ("testing.md", "test.md"):
+        if page.name not in ("testing.md", "testing-rules.md", "test.md"):
             assert re.findall(r".*\b(?:TestApp|assert\b|assert_).*", text) == [], page.name
 
 
