@@ -128,6 +128,7 @@ nav:
       - Job options and context: reference/job-options.md
       - Transaction rules: reference/transaction-rules.md
       - Schedule rules: reference/schedule-rules.md
+      - Lock rules: reference/lock-rules.md
       - Workflow rules: reference/workflow-rules.md
       - Testing rules: reference/testing-rules.md
       - Django options: reference/django-options.md
