@@ -45,24 +45,38 @@ def arguments(recipe: Recipe, beginning: str) -> set[str]:
     return {call.partition("(")[2] for call in recipe.effects(beginning)}
 
 
-def test_the_readme_charges_once_if_its_script_runs_twice(recipe: Recipe) -> None:
-    recipe.load("README.md", "from orders import app; from shop import Base")
-    for _ in range(2):
-        recipe.script("import approve")
-        recipe.finish()
+def test_the_readme_sends_its_tips_after_a_kill_and_no_second_welcome(recipe: Recipe) -> None:
+    job = recipe.load("README.md", "from shop import *").onboard.enqueue("Ann")
+    recipe.until_waiting()
+    recipe.workers[-1].kill()
+    assert recipe.effects(("welcome", "tips")) == ["welcome, Ann"]
+    recipe.app.jobs.run_now(job.id)
+    assert recipe.finish() == {"succeeded": 1}
+    assert recipe.effects(("welcome", "tips")) == ["welcome, Ann", "tips for Ann"]
+
+
+def test_a_saga_with_its_own_key_charges_once_if_its_order_comes_twice(recipe: Recipe) -> None:
+    shop = recipe.load("sagas.md", "from orders import *")
+    recipe.table.write("CREATE TABLE orders (id integer PRIMARY KEY)")
+    shop.accept_order(recipe.engine, 8)
+    shop.fulfil.using(key="order:8:v1").signal(shop.approval, None)
+    recipe.finish()
+    shop.accept_order(recipe.engine, 8)
+    assert recipe.finish() == {"succeeded": 1}
     assert recipe.effects(("charging", "shipping")) == ["charging 8", "shipping 8"]
 
 
-def test_the_readme_charges_a_refunded_order_only_after_a_restart(recipe: Recipe) -> None:
-    shop = recipe.load("README.md", "from orders import *; from shop import Base")
-    recipe.script("import approve")
+def test_a_saga_with_its_own_key_charges_a_refunded_order_only_after_a_restart(recipe: Recipe) -> None:
+    shop = recipe.load("sagas.md", "from orders import *")
+    recipe.table.write("CREATE TABLE orders (id integer PRIMARY KEY)")
+    shop.accept_order(recipe.engine, 8)
     job = recipe.table.one("shop.fulfil")
     recipe.plan("stall", "charging")
     recipe.wait_for("fault at")
     recipe.workers[-1].kill()
     recipe.app.jobs.cancel(job.id)
     recipe.finish()
-    recipe.script("import approve")
+    shop.accept_order(recipe.engine, 8)
     assert recipe.finish() == {"cancelled": 1, "succeeded": 1}
 
     recipe.app.jobs.replay(job.id, restart=True)
@@ -74,9 +88,9 @@ def test_the_readme_charges_a_refunded_order_only_after_a_restart(recipe: Recipe
 
 @slow
 @every_fault
-@pytest.mark.parametrize("source", ["README.md", "tutorial_shop"])
+@pytest.mark.parametrize("source", ["sagas.md", "tutorial_shop"])
 def test_a_first_saga_ships_or_refunds(recipe: Recipe, source: str, fault: str) -> None:
-    names = "from orders import *" if source == "README.md" else "from shop import *\napproval = packed"
+    names = "from orders import *" if source == "sagas.md" else "from shop import *\napproval = packed"
     shop = recipe.load(source, names)
     order = shop.fulfil.using(key="order:7")
     recipe.plan(fault, "charge(", "shipping")
@@ -351,7 +365,7 @@ def copy_database(source: str, target: str) -> None:
 
 @slow
 def test_the_steps_after_a_restore_repeat_no_id_payment_or_parcel(recipe: Recipe) -> None:
-    shop, file = recipe.load("README.md", "from orders import *"), recipe.engine.url.database
+    shop, file = recipe.load("sagas.md", "from orders import *"), recipe.engine.url.database
     shipped = shop.fulfil.enqueue(1)
     recipe.until_waiting()
     recipe.stop()

@@ -223,12 +223,11 @@ def test_the_readme_works_from_a_wheel_with_a_password_and_after_a_restart(
 @pytest.mark.timeout(300)
 def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_path: Path) -> None:
     people.append(person := Newcomer([ROOT / "README.md"], Path(sys.executable).parent, tmp_path))
-    *first, burst, settings, tasks = person.blocks
+    *first, settings, tasks, workflow, enqueue = person.blocks
     for block in first:
         person.does(block)
     person.sees("invoice for order 7")
     assert person.ends(signal.SIGTERM) == 0
-    assert person.does(burst).splitlines() == ["charging 8", "shipping 8"]
 
     person.runs(["python", "-m", "django", "startproject", "mysite", "."])
     with (tmp_path / "mysite/settings.py").open("a") as file:
@@ -244,4 +243,10 @@ def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_p
     person.starts("celery -A tasks worker")
     person.runs(["python", "-c", "from tasks import remind; remind.delay(7)"])
     person.sees("reminder for order 7")
+    assert person.ends(signal.SIGTERM) == 0
+
+    person.does(workflow)
+    person.types("rowlock run shop:app")
+    person.does(enqueue)
+    person.sees("welcome, Ann")
     assert person.ends(signal.SIGTERM) == 0
