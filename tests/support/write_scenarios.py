@@ -398,7 +398,8 @@ def queue_tables(s: Scene) -> None:
                 records = s.write(hand.take, 3)
             else:
                 records = hand.take(3)  # a session commits each row's claim by itself
-                s.write(hand._held.count_start, records[0].id)
+                if form == "advisory":
+                    s.write(hand._held.count_start, records[0].id)
             assert len(records) == 3, form
             if form == "lease":
                 s.write(hand.renew, records)

@@ -392,7 +392,7 @@ def attempt_of(queue: TableQueue, row: Any) -> int:
 def now_of(conn: Connection, db: SqlContext, rows: Sequence[Any]) -> datetime:
     """Return the database time that was selected with these rows, or else query the current time.
 
-    The selected time is still accurate, because SKIP LOCKED never waits.
+    Don't use it after a wait for a row lock, because the time may have been read before that wait.
     """
     read = (getattr(row, "rl_now", None) for row in rows)
     found = db.dialect.from_db(next((value for value in read if value is not None), None))

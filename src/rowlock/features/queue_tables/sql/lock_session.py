@@ -176,6 +176,7 @@ class LockSession(HandlerTransaction):
 
     def count_start(self, id_: Any) -> bool:
         """Count the attempt of a claimed crash suspect. Return False if it can't start."""
+        assert isinstance(self.form, AdvisoryLockedRows)  # the commit would release a row lock
         self._require_same()
         with self._joined():
             if not self.form.count_start(self.sync, self.db, id_):

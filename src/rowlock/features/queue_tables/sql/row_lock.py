@@ -58,10 +58,6 @@ class LockedTable:
         """Skip a row for a while, for example because the table rejected its update."""
         self.queue.delays.add(id_, seconds)
 
-    def count_start(self, conn: Connection, db: SqlContext, id_: Any) -> bool:
-        """Return True. With row locks, `start_log.record_starts` counts a start instead."""
-        return True
-
 
 class RowLockedRows(LockedTable):
     """A queue table whose rows stay locked in the claim's transaction. Nothing is written until the settlement."""
