@@ -18,6 +18,7 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import Any
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -29,6 +30,7 @@ from rowlock.store.dialects.mysql.tls import Mode
 from rowlock.store.dialects.postgresql.connecting import SEVERAL_HOSTS_DEFAULTS, recipe
 from rowlock.store.dialects.postgresql.notifications import AsyncpgNotifications
 from rowlock.store.dialects.postgresql.session import StartupParameters
+from rowlock.store.driver_errors import connect_failed
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
@@ -525,6 +527,13 @@ async def test_a_creators_malformed_connection_string_is_not_quoted(driver: str,
     engine = engine_of(sa.make_url("postgresql://"), driver, **{option: creator})
     for error in await assert_refused(engine, "can't be parsed"):
         assert "S3CR3T" not in "".join(traceback.format_exception(error))
+
+
+@pytest.mark.parametrize("option", ["sslkey", "sslpassword", "pwd"])
+def test_a_drivers_reason_hides_the_options_that_a_shown_url_hides(option: str) -> None:  # contract: C8
+    db = App(f"postgresql://app@db/shop?{option}=S3CR3T&sslcert=client.pem").databases["default"]
+    message = str(connect_failed(db, psycopg.OperationalError('"S3CR3T" does not fit "client.pem"')))
+    assert '"***" does not fit "client.pem"' in message
 
 
 async def test_a_refusal_that_is_not_utf8_is_readable() -> None:  # contract: C8

@@ -29,6 +29,7 @@ from rowlock.errors import (
     RowlockError,
     TransactionConflict,
 )
+from rowlock.model.masking import is_secret_option
 from rowlock.store.dialects.connector import listed
 from rowlock.store.driver.interrupts import is_system_error
 from rowlock.store.sql_context import SqlContext
@@ -58,7 +59,6 @@ _BAD_DSN = re.compile(
 )
 _BAD_DSN_PART = re.compile(r'invalid (?:connection option|integer value) "(.*?)"')
 _LOGIN = "the user, the password and the database's name in its URL"
-_SECRET_OPTION = re.compile(r"pass(word|wd)|secret|token", re.IGNORECASE)
 
 
 @contextmanager
@@ -164,9 +164,7 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
         # The application's creator or listener raised the error, perhaps because a token service is down. Hide the
         # message, which may contain credentials.
         look_at, reason = None, "raised by the engine's creator or listener"
-    options = (
-        value for name, values in db.url.normalized_query.items() if _SECRET_OPTION.search(name) for value in values
-    )
+    options = (value for name, values in db.url.normalized_query.items() if is_secret_option(name) for value in values)
     for secret in filter(None, (db.url.password, *options)):
         reason = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", reason)
     return refused(db, error, look_at, reason) if look_at else unavailable(db, error, reason)
