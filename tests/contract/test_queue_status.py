@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, registry
 
 from rowlock import App, Dead, Lease, Lifecycle, Outcome, QueueTable, Retention
 from rowlock.errors import ConnectionTypeError, EncodeError, StartRefused
@@ -18,6 +18,7 @@ from rowlock.model.settlement import Returned
 from rowlock.store.dialects.time_zones import aware
 from rowlock.testing import TestApp
 from support.databases import Database
+from support.jobtable import statements
 from support.live import Live
 from support.queue_tables import FORMS, Hand, Instant, Queue, skip_missing
 from support.rows import NOW, insert, stamp, values
@@ -241,3 +242,23 @@ def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engi
         assert case.app.retention.plan(dry_run=True)[-1].due == 1
         assert case.sweep().swept == 1
     assert values(engine, table.c.id) == [1, 2, 4]
+
+
+@pytest.mark.databases("sqlite", "postgresql", reason="Q12: MySQL flushes before it changes the session's settings")
+def test_insert_sends_no_extra_query_for_a_session_with_changes(live: Live, engine: sa.Engine) -> None:
+    # contract: Q12
+    mail = Queue(live, "lease")
+
+    @registry().mapped
+    class Letter:
+        __table__ = mail.letters()
+
+    @mail.subscribe()
+    def send(body: str) -> None: ...
+
+    with Session(engine) as session, statements(engine) as sent:
+        session.add(Letter(body="pending"))
+        send.insert("a", connection=session)
+        session.commit()
+    assert "SELECT 1" not in sent
+    assert mail.bodies() + mail.bodies(Letter.__table__) == ["a", "pending"]

@@ -55,6 +55,8 @@ class ConnectorHooks(ABC):
 
     drivers: ClassVar[tuple[str, ...]]
     """The drivers that the application's engine may use, by SQLAlchemy's names."""
+    insert_changes_settings: ClassVar[bool] = False
+    """Whether `strict_writes` or `TimeZones.inserting` can change the settings of a caller's session."""
 
     @abstractmethod
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:

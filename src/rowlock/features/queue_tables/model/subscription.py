@@ -37,6 +37,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import names_around, plain_type, require_function
 from rowlock.model.source_location import Site, local_names, site_of, site_of_function
 from rowlock.model.validation import Options, check_int, check_span
+from rowlock.store.dialects import dialect_for
 from rowlock.store.driver.interrupts import cancellable, guarding
 
 if TYPE_CHECKING:
@@ -163,7 +164,8 @@ class Subscription(Generic[H]):
         bind_arguments = {"clause": self.table.table.insert()}
         conn = caller if isinstance(caller, Connection) else caller.connection(bind_arguments=bind_arguments)
         with guarding(conn), self._around_insert(self, caller, conn):
-            if not isinstance(caller, Connection) and (caller.new or caller.dirty):
+            changes_settings = dialect_for(conn.engine.url).connector.insert_changes_settings
+            if changes_settings and not isinstance(caller, Connection) and (caller.new or caller.dirty):
                 # Trigger the autoflush before the session's settings change. `flush()` would fail in a flush event.
                 caller.execute(select(1), bind_arguments=bind_arguments)
             with insertion(conn, self.table, row) as statement:

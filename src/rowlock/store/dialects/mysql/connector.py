@@ -53,6 +53,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     driver_always_sends_rollback: ClassVar[bool] = True
     drivers: ClassVar[tuple[str, ...]] = ("pymysql", "mysqldb", "asyncmy")
+    insert_changes_settings: ClassVar[bool] = True
     # Since MariaDB 12, `read_only` is a word instead of a number.
     read_only_query: ClassVar[str | None] = "SELECT CONCAT(@@read_only) NOT IN ('0', 'OFF')"
 
