@@ -1,272 +1,229 @@
-"""Rows held by a session's row lock or advisory lock are released however the attempt ends (C, L)."""
+"""Failures of the session that holds a queue table's rows: when it opens, while a handler runs, and when it settles."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-import logging
-import math
-import re
-import threading
-import time
-from collections import Counter
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.util import await_only
 
-from rowlock import App, Context, Dead, Retry
+from rowlock import App, Context, Retry
+from rowlock.errors import DatabaseUnavailable
+from rowlock.features.queue_tables.lock_sessions import connections
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
-from rowlock.features.queue_tables.sql import due_index
-from rowlock.worker.claim.producer import Producer
-from rowlock.worker.monitoring import loop_monitor
+from rowlock.features.queue_tables.lock_sessions.session import aworking
+from rowlock.features.queue_tables.sql import start_log
+from rowlock.features.queue_tables.sql.lock_session import LockSession, aopen_lock_session, open_lock_session
+from rowlock.model.settlement import Returned
+from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.types import SettleResult
 from support.databases import Database
-from support.failures import database_error
-from support.held_work import HELD, Work, locks, terminate, transactions
-from support.jobtable import failing
-from support.live import Live, hang_until_timeout, time_out
-from support.waiting import Signals, wait_until, wait_until_async
+from support.drivers import done
+from support.live import Live
+from support.queue_tables import Hand, Queue
+from support.races import Blocker
+from support.waiting import BOUND, Signals, wait_until_async
 
-pytestmark = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds single jobs"
-)
-slow = pytest.mark.slow
-# Each is proven in either form; what the loops share the long run takes alone.
-KINDS = pytest.mark.parametrize(
-    "kind",
-    ["async", "sync transactional", pytest.param("sync", marks=slow), pytest.param("async transactional", marks=slow)],
-)
-SLEEP = {"postgresql": "SELECT pg_sleep(60)", "mariadb": "SELECT SLEEP(60)", "mysql": "SELECT SLEEP(60)"}
-
-
-@pytest.fixture(params=HELD)
-def form(request: pytest.FixtureRequest) -> str:
-    return request.param
+pytestmark = [
+    pytest.mark.rest,
+    pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: on SQLite, no session holds a row"),
+]
+LOCKS = pytest.mark.parametrize("form", ["row lock", "advisory"])
 
 
 @pytest.fixture
 def live(app_factory: Callable[..., App], database: Database) -> Live:
-    return Live(app_factory, database, workers=4)
+    return Live(app_factory, database, workers=1)
 
 
 @pytest.fixture
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sessions are looked after more often than each second: where the time is not the point."""
-    monkeypatch.setattr(SessionMonitor, "pace_s", 0.05)
+def pool(live: Live) -> Iterator[Handlers]:
+    handlers = Handlers(live.store, 1)
+    yield handlers
+    handlers.close()
 
 
-async def nothing_held(database: Database, work: Work) -> None:
-    """No lock and no transaction is left, while the worker still runs."""
-    await wait_until_async(lambda: not locks(database, work.keys) and not transactions(database))
+@pytest.fixture
+def source(live: Live) -> Any:
+    with Hand(Queue(live, "row lock")) as hand:
+        return hand.form
 
 
-async def test_a_cancelled_statement_ends_its_attempt_as_any_other(live: Live, form: str, database: Database) -> None:
-    # contract: R1, R3, C4, C8; the handler is in the middle of a statement when its time is over
-    work = Work(live, form)
-    seen: list[tuple[int, int]] = []
-
-    @work.serve(timeout=60, transactional=True)
-    async def handler(ctx: Context) -> None:
-        seen.append((ctx.id, ctx.attempt))
-        if ctx.attempt == 1:
-            asyncio.get_running_loop().call_later(0.3, time_out)
-            await ctx.aconnection.execute(sa.text(SLEEP[database.dialect]))
-
-    [one] = work.add()
-    async with live.worker():
-        await wait_until_async(lambda: work.end(one).state == "succeeded", 10, lambda: f"{work.end(one)} {seen}")
-        await nothing_held(database, work)
-    assert seen == [(one, 1), (one, 2)]
-
-
-def fail_once(ctx: Context) -> None:
-    if ctx.attempt == 1:
-        raise ValueError
-
-
-ENDS: dict[str, Callable[[Context], Any]] = {
-    "ack": lambda ctx: None,
-    "retry": lambda ctx: Retry() if ctx.attempt == 1 else None,
-    "later": lambda ctx: Retry(delay=0.05) if ctx.attempt == 1 else None,
-    "fails": fail_once,
-    "dead": lambda ctx: Dead("no"),
-    "too long": lambda ctx: hang_until_timeout() if ctx.attempt == 1 else None,
-}
-
-
-@KINDS
-async def test_no_lock_remains_after_the_last_row(live: Live, form: str, database: Database, kind: str) -> None:
-    # contract: C6, C8
-    work = Work(live, form)
-    acts = dict(enumerate(ENDS.values(), 1))
-
-    async def task(ctx: Context) -> Any:
-        answer = acts[ctx.id](ctx)
-        return await answer if asyncio.iscoroutine(answer) else answer
-
-    def thread(ctx: Context) -> Any:
-        if asyncio.iscoroutine(answer := acts[ctx.id](ctx)):
-            answer.close()
-            time_out()
-            wait_until(lambda: ctx.stopping)
-            return None
-        return answer
-
-    task.__annotations__ = thread.__annotations__ = {"ctx": Context, "return": Retry | Dead | None}
-    work.serve(timeout=60, transactional="transactional" in kind)(task if "async" in kind else thread)
-    ids = work.add(len(acts))
-    async with live.worker():
-        await wait_until_async(lambda: not work.pending(), 10, lambda: str([work.end(id_) for id_ in ids]))
-        await nothing_held(database, work)
-    assert [work.end(id_).state for id_ in ids] == ["succeeded"] * 4 + ["dead", "succeeded"]
-
-
-@pytest.mark.usefixtures("quick")
-@KINDS
-async def test_a_lost_session_stops_the_handler_and_drops_its_result(
-    live: Live, form: str, database: Database, kind: str, caplog: Any
+@pytest.mark.parametrize("is_cut", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_session_that_fails_to_open_returns_its_connection(
+    pool: Handlers, source: Any, database: Database, monkeypatch: pytest.MonkeyPatch, is_async: bool, is_cut: bool
 ) -> None:
-    # contract: L3, C6, K2
-    work = Work(live, form)
-    signals, told = Signals(), []
+    # contract: K2
+    sessions: list[LockSession] = []
 
-    async def task(ctx: Context) -> None:
-        signals["started"].set()
-        if len(told) == 0:
-            try:
-                await asyncio.Event().wait()
-            except asyncio.CancelledError:
-                told.append(ctx.stop_reason)  # and it says that all is well
+    def fail(held: LockSession, **_: object) -> None:
+        sessions.append(held)  # or the garbage collector would return the connection
+        if is_cut:
+            database.disconnect()
+        held.sync.exec_driver_sql("SELECT no_such_column")
 
-    def thread(ctx: Context) -> None:
-        signals["started"].set()
-        if len(told) == 0:
-            wait_until(lambda: ctx.stopping)
-            told.append(ctx.stop_reason)
-
-    def sessions() -> set[int]:
-        return set(locks(database, work.keys) if form == "advisory" else transactions(database))
-
-    work.serve(workers=1, transactional="transactional" in kind)(task if "async" in kind else thread)
-    [one] = work.add()
-    async with live.worker():
-        await signals["started"].wait_async()
-        held = await wait_until_async(lambda: len(found := sessions()) == 1 and found)  # services write, too
-        terminate(database, held)
-        await wait_until_async(lambda: told, 5)
-        await wait_until_async(lambda: not work.pending(), 10, lambda: str(work.end(one)))
-        await nothing_held(database, work)
-    assert told == ["lost"]
-    assert work.end(one).state == "succeeded"
-    assert sum("lost its claim" in line for line in caplog.messages) == 1, caplog.messages
-    assert not [line for line in caplog.messages if "died with them" in line or "could" in line]
+    monkeypatch.setattr(LockSession, "_limit_silence", fail)
+    with pytest.raises(DatabaseUnavailable if is_cut else sa.exc.DBAPIError):
+        await done(aopen_lock_session(pool, source, BOUND) if is_async else open_lock_session(pool, source))
+    assert sessions[0].sync.engine.pool.checkedout() == 0
 
 
-@pytest.mark.parametrize("slow_s", [math.inf, 0], ids=["quick claims", "slow claims"])
-@pytest.mark.parametrize("what", ["deadlock", pytest.param("lock wait", marks=slow)])
-async def test_a_deadlock_at_any_statement_loses_and_repeats_no_row(
-    live: Live, form: str, what: str, slow_s: float, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+async def test_an_async_handler_closes_the_session_that_was_given_up_while_it_ran(pool: Handlers, source: Any) -> None:
+    # contract: K2
+    held = await aopen_lock_session(pool, source, BOUND)
+    async with aworking(held, pool, BOUND):
+        assert not held.give_up()
+    assert held.sync.closed
+
+
+async def test_a_rollback_that_times_out_keeps_the_handlers_error(
+    pool: Handlers, source: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # contract: K2, C4, L6
-    monkeypatch.setattr(due_index, "SLOW_S", slow_s)  # a slow claim is followed by other statements
-    monkeypatch.setattr(Producer, "longest_backoff_s", 0.05)  # a dozen claims fail in a row
-    work = Work(live, form)
-    runs, seen, ids, mine = Counter[int](), set[str](), list[int](), set[int]()
+    # contract: K2
+    held = await aopen_lock_session(pool, source, BOUND)
+    monkeypatch.setattr(held, "_undo", lambda: await_only(asyncio.Event().wait()))
 
-    @work.serve(max_attempts=2)
-    async def handler(ctx: Context) -> None:
-        runs[ctx.id] += 1
+    async def handle() -> None:
+        async with aworking(held, pool, BOUND):
+            monkeypatch.setattr(pool.db, "within", lambda _: asyncio.timeout(0))
+            raise LookupError
 
-    def add_and_wait() -> None:
-        mine.add(threading.get_ident())  # what the test itself asks is not to fail
-        for _ in range(4):
-            ids.extend(work.add(20))
-        wait_until(lambda: not work.pending(), 20, lambda: f"{work.pending()} left; failed last: {failed[-3:]}")
-
-    def first_time(statement: str) -> bool:
-        """Of each statement, whatever its numbers; the ends of transactions are the database's own."""
-        shape = re.sub(r"[\d\s,%():_]+|\bNOT\b", " ", statement)
-        if threading.get_ident() in mine or shape in seen or re.match(r"ROLLBACK|COMMIT|BEGIN", statement):
-            return False
-        seen.add(shape)
-        return True
-
-    async with live.worker():
-        with failing(sa.Engine, first_time, lambda: database_error(what), times=1_000) as failed:
-            await asyncio.to_thread(add_and_wait)
-    assert len(failed) > 5
-    assert runs == dict.fromkeys(ids, 1)
-    assert {work.end(id_).state for id_ in ids} == {"succeeded"}
-    assert "failed unexpectedly" not in caplog.text
-    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+    with pytest.raises(LookupError):
+        await handle()
+    assert not held.is_free
+    await held.aconnection.close()
+    await pool.aclose()
 
 
-async def test_rows_that_wait_for_a_key_come_by_priority(live: Live) -> None:
-    # contract: C2, C6
-    work = Work(live, "advisory", key="one")
-    order, go = list[int](), asyncio.Event()
-
-    @work.serve(workers=4)
-    async def handler(ctx: Context) -> None:
-        order.append(ctx.id)
-        if len(order) == 1:
-            await go.wait()
-
-    async with live.worker():
-        [first] = work.add(priority=5)
-        await wait_until_async(lambda: order)
-        low, high, mid = (work.add(priority=priority)[0] for priority in (9, 1, 4))
-        go.set()
-        await wait_until_async(lambda: not work.pending())
-    assert order == [first, high, mid, low]
+@LOCKS
+def test_a_released_row_is_not_settled_after_another_worker_has_run_it(live: Live, form: str) -> None:
+    # contract: L3
+    mail = Queue(live, form, "attempt", "run_at")
+    mail.add("taken over", "untouched", attempt=1)
+    with Hand(mail) as first, Hand(mail) as second:
+        settlements = [first.said(record, Returned(None)) for record in first.take(2)]
+        first._held.undo()
+        second.end(second.take(), Returned(Retry(60)))
+        assert first._held.relock_and_settle(settlements) == [SettleResult.LOST, SettleResult.SETTLED]
+    assert mail.bodies() == ["taken over"]
 
 
-@pytest.mark.usefixtures("unhurried_cleanup")
-async def test_an_embedded_worker_stops_while_holding_rows(
-    app_factory: Callable[..., App], database: Database, form: str
+@LOCKS
+def test_a_lost_session_is_not_taken_for_a_refused_settlement(live: Live, database: Database, form: str) -> None:
+    # contract: K2
+    mail = Queue(live, form, "attempt", "run_at")
+    mail.add("a")
+    with Hand(mail) as hand:
+        [record] = hand.take()
+        database.disconnect()
+        with pytest.raises(sa.exc.DBAPIError):
+            hand._held.relock_and_settle([hand.said(record, Returned(None))])
+
+
+def test_the_start_of_a_suspect_is_not_counted_while_its_row_is_locked(live: Live, database: Database) -> None:
+    # contract: C5
+    mail = Queue(live, "advisory", "attempt")
+    [id_] = mail.add("a", attempt=1)
+    with Hand(mail) as hand:
+        with Blocker(database) as blocker:
+            blocker.lock_row("mail", id=id_)
+            assert not hand._held.count_start(id_)
+        assert hand._held.count_start(id_)
+    assert mail.row(id_).attempt == 2
+
+
+async def test_an_outage_during_the_settlement_is_reported_and_counts_as_no_crash(
+    live: Live, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # contract: M6, C8
-    live = Live(app_factory, database, workers=2, runtime={"shutdown_ms": 100})
-    work, signals = Work(live, form), Signals()
+    # contract: K2
+    mail = Queue(live, "row lock", "attempt")
+    signals = Signals()
 
-    @work.serve(workers=2, transactional=True)
-    async def handler(ctx: Context) -> None:
-        if signals["again"].is_set:
-            return
-        signals[f"started {ctx.id}"].set()
-        await ctx.aconnection.execute(sa.text(SLEEP[database.dialect]))
+    def fail_once(owner: object, name: str) -> None:
+        original = getattr(owner, name)
 
-    ids = work.add(3)
+        def fail(*_: object) -> None:
+            monkeypatch.setattr(owner, name, original)
+            raise DatabaseUnavailable("The server is down.")
+
+        monkeypatch.setattr(owner, name, fail)
+
+    @mail.subscribe(max_attempts=5, dead_letter=mail.letters())
+    async def send(body: str) -> None:
+        if live.told("lost"):
+            signals["again"].set()
+            await signals["counted"].wait_async()
+
+    fail_once(LockSession, "finish_with")
+    fail_once(connections, "_end_session")
+    [id_] = mail.add("a")
     async with live.worker():
-        for id_ in ids[:2]:
-            await signals[f"started {id_}"].wait_async()
-    assert not locks(database, work.keys)
-    assert not transactions(database)
-    assert [work.end(id_) for id_ in ids] == [("pending", 1)] * 3  # unspent
-    signals["again"].set()
-    async with live.worker():
-        await wait_until_async(lambda: not work.pending())
+        await signals["again"].wait_async()
+        await wait_until_async(lambda: live.store.run(start_log.counts, "mail", [id_]) == {id_: 1})
+        signals["counted"].set()
+        await mail.until_empty()
+    assert live.told("outage")
+    assert len(live.told("lost")) == len(live.told("settled")) == 1
 
 
-@pytest.mark.rest
-async def test_a_row_that_blocks_the_event_loop_is_named(
-    live: Live, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@LOCKS
+async def test_a_session_that_seems_lost_releases_its_row(
+    live: Live, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
-    work = Work(live, "row lock")
+    # contract: L3
+    mail = Queue(live, form, "attempt", "run_at")
+    sessions: list[LockSession] = []
+    hold = connections.LockConnections.hold
+    monkeypatch.setattr(connections.LockConnections, "hold", lambda *args: sessions.append(args[1].held) or hold(*args))
+    monkeypatch.setattr(SessionMonitor, "pace_s", 0.01)
 
-    def warnings() -> list[str]:
-        return [line for line in caplog.messages if line.startswith("event loop blocked")]
+    @mail.subscribe()
+    async def send(body: str) -> None:
+        if len(sessions) == 1:
+            monkeypatch.setattr(LockSession, "is_cut", property(lambda held: held is sessions[0]))
+            await asyncio.Event().wait()
 
-    @work.serve(timeout=60)
-    async def handler(ctx: Context) -> None:
-        caplog.clear()
-        with monkeypatch.context() as patch:
-            patch.setattr(loop_monitor, "monotonic", partial(next, itertools.count(time.monotonic(), 60)))
-            wait_until(warnings)
-
-    [one] = work.add()
+    mail.add("a")
     async with live.worker():
-        await wait_until_async(lambda: work.end(one).state == "succeeded")
-    assert f"task of row {one} " in warnings()[0]
+        await mail.until_empty()
+        assert sessions[0].sync.closed
+    assert len(live.told("lost")) == 1
+
+
+async def test_a_session_is_pinged_unless_its_handler_can_use_it(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: K2
+    plain = Queue(live, "row lock", name="plain")
+    joined = Queue(live, "row lock", name="joined")
+    signals = Signals()
+    pinged: list[sa.Connection] = []
+    execute = sa.Connection.exec_driver_sql
+
+    def note(conn: sa.Connection, statement: str, *args: Any, **kwargs: Any) -> Any:
+        if statement == "SELECT 1" and conn.in_transaction():
+            pinged.append(conn)
+        return execute(conn, statement, *args, **kwargs)
+
+    monkeypatch.setattr(sa.Connection, "exec_driver_sql", note)
+    monkeypatch.setattr(connections, "MARGIN_S", 3 * (0.02 - 60))  # a ping every 20 ms
+
+    @plain.subscribe(timeout=60)
+    async def wait(body: str) -> None:
+        await signals["pinged"].wait_async()
+
+    @joined.subscribe(timeout=60, transactional=True)
+    async def write(body: str, ctx: Context) -> None:
+        signals["begun"].set(ctx.aconnection.sync_connection)
+        await signals["pinged"].wait_async()
+
+    joined.add("a")
+    async with live.worker():
+        handlers_own = await signals["begun"].wait_async()
+        plain.add("b")
+        await wait_until_async(lambda: any(pinged.count(conn) >= 3 for conn in pinged))
+        signals["pinged"].set()
+        await plain.until_empty()
+    assert handlers_own not in pinged

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import pytest
+from sqlalchemy.orm import reconstructor, registry
 
 from rowlock import Ack, App, Context, Dead, Drop, Outcome, Retry, Snooze
 from support.databases import Database
@@ -168,3 +169,26 @@ async def test_a_row_with_an_unreadable_column_stops_no_other(live: Live, form: 
     assert {"a", "b", "c"} <= set(seen)
     assert "bad" in dead
     assert dead | set(seen) == {"a", "bad", "b", "worse", "c", "fine"}
+
+
+@pytest.mark.rest
+async def test_a_row_that_is_too_deep_for_its_model_goes_to_the_dead_letter(live: Live) -> None:
+    # contract: Q7
+    mail = Queue(live, "lease", "attempt", payload=False)
+    letters = mail.letters()
+
+    @registry().mapped
+    class Nested:
+        __table__ = mail.table
+
+        @reconstructor
+        def parse(self) -> None:
+            raise RecursionError
+
+    @live.jobs.subscribe(mail.described, max_attempts=3, dead_letter=letters)
+    async def send(row: Nested) -> None: ...
+
+    mail.add("a")
+    async with live.worker():
+        await mail.until(bool, letters)
+    assert len(live.told("claimed")) == 1

@@ -14,7 +14,7 @@ from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store.connections.database import Database as Store
 from support.databases import Database
-from support.jobtable import JobTable
+from support.jobtable import JobTable, statements
 from support.races import Blocker, in_background, wait_for_waiters
 
 OLD = timedelta(days=8)
@@ -118,3 +118,18 @@ def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     with pytest.raises(sweep_lease.SweepLeaseLost):
         remove(table.db, [(id_,) for id_ in ids], mine)()
     assert left(table) == ids
+
+
+@pytest.mark.parametrize("has_ended_again", [False, True])
+def test_a_batch_whose_jobs_were_all_replayed_sends_no_delete(table: JobTable, has_ended_again: bool) -> None:
+    # contract: N3
+    [id_] = ended(table, 1)
+    taken = turn_of(table)
+    if has_ended_again:
+        table.change(id_, finished_at=table.now())
+    else:
+        table.change(id_, state="pending", finished_at=None)
+    with statements(table.db.engine()) as sent:
+        assert remove(table.db, [(id_,)], taken)() == 0
+    assert not [each for each in sent if each.startswith("DELETE")]
+    assert left(table) == [id_]

@@ -16,6 +16,7 @@ from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.stop import StopReason
 from rowlock.store import lease_clock
+from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import attempt, stray_tasks
 from rowlock.worker.background_service import NoProgress
 from rowlock.worker.runtime import fault_points
@@ -264,7 +265,8 @@ async def test_the_first_check_after_a_freeze_reports_the_lost_lease(
     harness.close()
 
 
-async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_process() -> None:
+@pytest.mark.parametrize("is_loss_known", [False, True])
+async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_process(is_loss_known: bool) -> None:
     """contract: L3"""
     jobs, go_on = JobGroup(), threading.Event()
 
@@ -275,8 +277,10 @@ async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_pro
     harness = SlotsHarness(jobs)
     record = harness.record(works)
     [attempt] = harness.start(record)
-    attempt.lose()
+    if is_loss_known:
+        attempt.lose()
     harness.start(record._replace(token="another", attempt=2))
+    assert harness.lost == 1
     [given] = harness.settler.given
     assert (given.outcome, given.refund, given.token) == ("interrupted", True, "another")
     assert given.delay_ms, "not at once, or it would come straight back"
@@ -457,3 +461,41 @@ async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> Non
     assert by_id[attempts[2].id].outcome == "succeeded"
     assert reasons == [StopReason.SHUTDOWN]
     harness.close()
+
+
+@pytest.mark.parametrize(
+    ("answer", "result", "outcome"),
+    [
+        (Retry(), SettleResult.REQUEUED, "interrupted"),
+        (Retry(), SettleResult.COMPENSATING, "interrupted"),
+        (Dead("no"), SettleResult.COMPENSATING, "dead"),
+        (Retry(), SettleResult.CANCELLED, "cancelled"),
+    ],
+)
+async def test_the_counted_outcome_follows_what_the_store_has_written(
+    answer: Retry | Dead, result: SettleResult, outcome: str
+) -> None:
+    jobs = JobGroup()
+
+    @jobs.job(max_attempts=2, timeout=5)
+    async def works() -> None:
+        raise answer
+
+    harness = SlotsHarness(jobs)
+    settlement = await harness.run(works)
+    harness.slots.settled(harness.held[settlement.token], settlement, result)
+    assert harness.outcomes == {outcome: 1}
+
+
+async def test_a_job_that_is_claimed_with_a_cancel_request_does_not_start() -> None:
+    """contract: O4"""
+    jobs = JobGroup()
+    ran: list[int] = []
+
+    @jobs.job(max_attempts=2, timeout=5)
+    async def works() -> None:
+        ran.append(1)
+
+    settlement = await SlotsHarness(jobs).run(works, cancelled=True)
+    assert settlement.state is State.CANCELLED
+    assert not ran

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from rowlock.store.file_lock import FileLock
-from rowlock.worker.claim.transaction_slots import WriterSlot
+from rowlock.worker.claim.transaction_slots import MAX_SKIP_S, WriterClaimer, WriterSlot
 
 
 class Hand:
@@ -48,3 +49,33 @@ def test_the_write_lock_is_free_between_two_handlers(
     assert elsewhere.take()
     assert not alone.take()
     elsewhere.release()
+
+
+async def test_an_empty_claim_of_other_jobs_is_not_repeated_during_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: L8
+    now = [100.0]
+    monkeypatch.setattr("rowlock.worker.claim.transaction_slots.monotonic", lambda: now[0])
+    writer = WriterSlot(Mock(), Mock(), Mock())
+    backlog = [Mock(token="token")]
+
+    def take(source: object, _limit: int) -> tuple[list[Any], float]:
+        if source is writer.source:
+            return backlog, now[0]
+        now[0] += 1  # it scans the backlog
+        return [], now[0]
+
+    slots = Mock(start_claimed=lambda records, _: len(records))
+    claimer = WriterClaimer(slots, AsyncMock(take=AsyncMock(side_effect=take)), writer)
+
+    async def claims_others() -> bool:
+        before = now[0]
+        await claimer.claim(4)
+        return now[0] > before
+
+    assert await claims_others()
+    assert not await claims_others()
+    now[0] += MAX_SKIP_S
+    assert await claims_others()
+    backlog.clear()
+    assert not await claims_others()  # this claim finds that the backlog is gone
+    assert await claims_others()
