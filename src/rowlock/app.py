@@ -49,12 +49,13 @@ from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions, When
 from rowlock.features.steps.operations import Steps
 from rowlock.model.access import Authorize
+from rowlock.model.batches import Batch
 from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.intact import intact
-from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.job import Call, CallBuilder, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
 from rowlock.model.log import log
@@ -77,7 +78,7 @@ from rowlock.store.connections.caller import (
 )
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import GET_CALLER, Operation, Step
-from rowlock.store.connections.registry import Databases, configured, current_schema, of_call
+from rowlock.store.connections.registry import Databases, configured, current_schema, destination
 from rowlock.store.connections.targets import Target, UrlObject
 from rowlock.store.connections.tenant_database import tenant_name
 from rowlock.store.driver_errors import lock_timeouts_translated
@@ -550,7 +551,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         call = callback_of(then)
         connection, detached = shared_connection([call], self._declared.jobs, connection, detached, who="app.batch")
-        job, db = call.job, self._database_of(call)
+        job, db = call.job, self._database_of_call(call)
 
         def joined() -> object:
             found, own = self._binding.choose(db, connection, detached=detached, who="app.batch"), open_here()
@@ -563,13 +564,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def _prepare_by_hand(self, job: Job[Any, Any], arguments: Arguments, options: Mapping[str, Any]) -> Call:
         """Return a call with arguments by name, and options of `using`. An integration overrides this for its tasks."""
-        configured, payload = job.using(**options), job._parameters.encode(arguments, self._payload_max)
-        return Call(job, configured._request(payload, arguments), configured._call_options)
+        builder = CallBuilder(job, job.using(**options)._call_options)
+        return builder.from_payload(job._parameters.encode(arguments, self._payload_max), arguments)
 
     def _enqueue_write(self, calls: Sequence[Call], detached: bool) -> Write[list[Enqueued]]:
-        db = self._database_of(calls[0])
+        db = self._database_of_call(calls[0])
         for call in calls:
-            if call._call_options is not calls[0]._call_options and (other := self._database_of(call)) is not db:
+            if call._call_options is not calls[0]._call_options and (other := self._database_of_call(call)) is not db:
                 raise WrongDatabase(
                     f"enqueue_many: the calls go to {db.name!r} and to {other.name!r}. Enqueue each schema's calls "
                     "separately, on the same connection if they must commit together."
@@ -605,11 +606,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         if not all(each.created for each in results) and (ctx := current_context()) and ctx.database == db.name:
             _warn_if_own_duplicate(ctx, job, requests, results)
 
-    def _database_of(self, call: Call) -> Database:
-        job, databases = call.job, self._parts.databases.all()
+    def _database_of_call(self, call: Call) -> Database:
+        return self._database_of(call.job, call._call_options.schema, call._request.batch)
+
+    def _database_of(self, job: Job[Any, Any], schema: str | None, batch: Batch | None = None) -> Database:
+        databases = self._parts.databases.all()
         if job.database not in databases:
             raise DeclarationError(not_configured(job._where, job.database, databases))
-        return of_call(databases, call)
+        return destination(databases, job.database, schema, batch)
 
     # --- the lifecycle ------------------------------------------------------------------------------------
 

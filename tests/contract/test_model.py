@@ -204,7 +204,7 @@ class Machine(RuleBasedStateMachine):
     @rule(job=st.sampled_from("ab"), items=st.lists(asked, min_size=1, max_size=3), most=st.integers(1, 3), door=doors)
     def enqueue(self, job: str, items: list[Any], most: int, door: str) -> None:
         declared, db = JobGroup().declare(job, max_attempts=most, timeout=1), self.db
-        requests = [self._request(n, *item) for n, item in enumerate(items)]
+        requests = [self._request(n, most, *item) for n, item in enumerate(items)]
         if door == "own":
             answers = operation.run(db, enqueue(db, {declared: requests}))[declared]
         else:
@@ -226,11 +226,13 @@ class Machine(RuleBasedStateMachine):
         if door == "rolled back":
             self.model.records = before
 
-    def _request(self, n: int, key: str | None, priority: int, wait_ms: int | None) -> EnqueueRequest:
+    def _request(self, n: int, most: int, key: str | None, priority: int, wait_ms: int | None) -> EnqueueRequest:
+        options = {"key": key, "priority": priority, "queue": "default", "max_attempts": most, "timeout_ms": 1_000}
         if wait_ms is None or (wait_ms > 0 and n % 2):
-            return EnqueueRequest("{}", FINGERPRINT, key, None, wait_ms, priority, "default", None)
-        at = self.clock.time + timedelta(milliseconds=wait_ms)
-        return EnqueueRequest("{}", FINGERPRINT, key, at, None, priority, "default", None)
+            options["delay_ms"] = wait_ms
+        else:
+            options["run_at"] = self.clock.time + timedelta(milliseconds=wait_ms)
+        return EnqueueRequest(payload="{}", fingerprint=FINGERPRINT, **options)
 
     # --- holding ----------------------------------------------------------------------------------------------------
 

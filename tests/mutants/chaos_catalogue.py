@@ -214,7 +214,11 @@ BUGS: list[Mutant] = [
     ),
     bug(
         "debounce: a waiting job keeps its first arguments",
-        Change(f"{FEATURES}/debounce/merge.py", '        "payload": request.payload,\n', ""),
+        Change(
+            f"{FEATURES}/debounce/merge.py",
+            "values |= request.columns()",
+            'values |= request.columns(); del values["payload"]',
+        ),
     ),
     bug(
         "schedule: only the newest missed run is made up",

@@ -744,7 +744,12 @@ def test_a_plain_enqueue_takes_the_jobs_own_policy(publish: Job[Publish, Any], h
     assert publish.enqueue(Publish(1)) == Enqueued(1, True, State.PENDING)
     (request,) = host.written
     assert request == EnqueueRequest(
-        '{"input":{"article":1,"channel":"web"}}', publish._parameters.fingerprint, None, None, None, 7, "news", None
+        payload='{"input":{"article":1,"channel":"web"}}',
+        fingerprint=publish._parameters.fingerprint,
+        queue="news",
+        priority=7,
+        max_attempts=5,
+        timeout_ms=30_000,
     )
 
 

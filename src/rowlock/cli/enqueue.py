@@ -85,8 +85,7 @@ def enqueue(
                 f"Job {name!r} is a task of `{job._command}`, so its own library has to send it. For Celery, run "
                 f"`celery -A … call {name}`."
             )
-        given = {option: value for option, value in (options | {"schema": db.tenant}).items() if value is not None}
-        call = loaded_app._prepare_by_hand(job, _read_arguments(job, text), given)
+        call = loaded_app._prepare_by_hand(job, _read_arguments(job, text), options | {"schema": db.tenant})
         is_debounced = call._request.debounce_ms is not None
         if is_debounced and timeout is not None:  # the key's job may already run, with the arguments of another call
             raise CommandError(f"Job {name!r} is debounced, so this call has no result of its own. Leave out --wait.")

@@ -147,7 +147,7 @@ def put(
       rowlock schedules put bill:42 shop.bill 30d --start-at 2027-03-01T09:00 --end-at 2028-03-01
     """
     from rowlock.errors import CorruptPayload
-    from rowlock.model.job import Call
+    from rowlock.model.job import CallBuilder
 
     options: dict[str, Any] = {"catch_up": catch_up, "overlap": overlap}
     with closing(application(app)) as loaded_app:
@@ -156,7 +156,8 @@ def put(
             encoded = target._parameters.encode(target._parameters.decode(arguments), loaded_app._payload_max)
         except CorruptPayload as error:
             raise CommandError(f"job {job!r}: --arguments {error.problem}") from None
-        call = Call(target, target._request(encoded, msgspec.json.decode(encoded)), {"schema": db.tenant})
+        builder = CallBuilder(target, target.using(schema=db.tenant)._call_options)
+        call = builder.from_payload(encoded, msgspec.json.decode(encoded))
         trigger, zone = _trigger(expr, timezone), timezone or loaded_app._schedules.timezone()
         options["start_at"] = start_at and _moment("--start-at", start_at, zone)
         options["end_at"] = end_at and _moment("--end-at", end_at, zone)

@@ -11,7 +11,7 @@ from asgiref.sync import sync_to_async
 from rowlock.declare.group import JobOptions
 from rowlock.django import compat
 from rowlock.model.durations import Duration
-from rowlock.model.enqueue_options import EnqueueOptions
+from rowlock.model.enqueue_options import EnqueueOptions, without_none
 from rowlock.model.introspection import annotations_of
 from rowlock.model.job import Call
 from rowlock.model.steps import Published, Signal, Until
@@ -53,7 +53,8 @@ class Task(_BaseTask):
 
         Args:
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`, and those of Rowlock's
-                `job.using`, such as `key`, `delay`, `lock`, `debounce`, `expires`, `batch` and `detached`.
+                `job.using`, such as `key`, `delay`, `lock`, `debounce`, `expires`, `batch` and `detached`. None means
+                "not given", so the value of `@task(…)` or of an earlier `using` stays.
 
         Raises:
             TypeError: An option is unknown.
@@ -61,7 +62,7 @@ class Task(_BaseTask):
         standard = {name: options.pop(name) for name in _DJANGO_FIELDS & options.keys()}
         check_names(options, ENQUEUE_OPTIONS, "using")
         task = super().using(**standard)
-        return replace(task, enqueue_options={**self.enqueue_options, **options}) if options else task
+        return replace(task, enqueue_options={**self.enqueue_options, **without_none(options)}) if options else task
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> Call:
         """Return a validated call for `app.enqueue_many`, `app.batch` or a schedule. Raises as `enqueue` does."""

@@ -39,13 +39,13 @@ def shared_connection(
                 f"{who}: job {first.name!r} is on database {first.database!r}, and job {job.name!r} on "
                 f"{job.database!r}. They can't commit together, so enqueue them separately."
             )
-        own = options.get("connection", connection)
+        own = connection if options.connection is None else options.connection
         has_other_connection = connection is not None and own is not connection
-        has_other_detached = not detached and options.get("detached") != calls[0]._call_options.get("detached")
+        has_other_detached = not detached and options.detached != calls[0]._call_options.detached
         if has_other_connection or has_other_detached:
             raise ArgumentError(
                 f"{who}: item {index} (job {job.name!r}) was prepared for another transaction. Pass connection= or "
                 f"detached= to {who}, not to the items."
             )
         connection = own
-    return connection, detached or "detached" in calls[0]._call_options
+    return connection, detached or calls[0]._call_options.detached

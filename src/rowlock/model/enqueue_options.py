@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from operator import attrgetter
 from typing import Any, TypedDict
 from uuid import UUID
 
@@ -17,7 +18,6 @@ from rowlock.model.batches import Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.introspection import annotations_of
 from rowlock.model.settlement import State
-from rowlock.model.stored import StoredTime
 from rowlock.model.validation import (
     KEY_BYTES,
     PRIORITY_MAX,
@@ -101,26 +101,64 @@ class EnqueueOptions(TypedDict, total=False):
     running handler, else the database's main schema. Provisional."""
 
 
-class EnqueueRequest(msgspec.Struct, gc=False):
-    """A validated job that is ready to insert. At most one of `run_at` (in UTC) and `delay_ms` is set."""
+class CallOptions(msgspec.Struct, frozen=True):
+    """The validated arguments of `using`."""
+
+    given: Mapping[str, Any] = {}
+    """The `EnqueueOptions` as they were passed. No value is None."""
+    fields: Mapping[str, Any] = {}
+    """The fields of an `EnqueueRequest` that they set."""
+    connection: Any = None
+    detached: bool = False
+
+    @property
+    def schema(self) -> str | None:
+        """The schema that was asked for."""
+        return self.given.get("schema")
+
+
+COLUMNS = {
+    "payload": "payload",
+    "fingerprint": "fingerprint",
+    "queue": "queue",
+    "priority": "priority",
+    "max_attempts": "max_attempts",
+    "timeout_ms": "timeout_ms",
+    "headers": "headers",
+    "lock_name": "lock",
+    "limit_name": "limit",
+    "ordered": "ordered",
+}
+"""The columns of a job's row that hold a field of its request, with that field's name.
+
+An insert writes them, a debounced call replaces them, and a rerun copies them.
+"""
+_column_values = attrgetter(*COLUMNS.values())
+
+
+class EnqueueRequest(msgspec.Struct, gc=False, kw_only=True):
+    """A validated call that is ready to insert. Its options are resolved, so they include the job's defaults.
+
+    At most one of `run_at` (in UTC) and `delay_ms` is set.
+    """
 
     # gc=False, because bulk enqueues triggered a full garbage collection every 10,000 requests.
 
     payload: str
     fingerprint: str
-    key: str | None
-    run_at: StoredTime | None
-    delay_ms: int | None
-    priority: int
     queue: str
-    headers: str | None
+    priority: int
+    max_attempts: int
+    timeout_ms: int
+    key: str | None = None
+    run_at: datetime | None = None
+    delay_ms: int | None = None
+    headers: str | None = None
     batch: Batch | None = None
     lock: str | None = None
     limit: str | None = None
     """The limit's name, with its `per` value if it has one."""
-    timeout_ms: int | None = None
-    """The timeout override, or None to use the job's declared timeout."""
-    expires: int | StoredTime | None = None
+    expires: int | datetime | None = None
     """The expiry time in UTC, or the milliseconds from the enqueue until then."""
     debounce_ms: int | None = None
     debounce_max_ms: int | None = None
@@ -128,6 +166,19 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     """Whether no job has had the key, so that the insert needn't look for a duplicate first."""
     ordered: bool = False
     """Whether the job starts only after the older ordered jobs with its lock have ended."""
+
+    def columns(self) -> dict[str, Any]:
+        """Return the values of the `COLUMNS`."""
+        values = dict(zip(COLUMNS, _column_values(self), strict=True))
+        values["ordered"] = 1 if self.ordered else None
+        return values
+
+    @classmethod
+    def from_columns(cls, row: Mapping[str, Any]) -> EnqueueRequest:
+        """Return a request that is due now, with the key and the `COLUMNS` of a job's row."""
+        fields = {field: row[column] for column, field in COLUMNS.items()}
+        fields["ordered"] = bool(row["ordered"])
+        return cls(key=row["key"], **fields)
 
     def expires_at(self, enqueued_at: datetime) -> datetime | None:
         """Return when the job expires if it is enqueued at this time, or None for never."""
@@ -168,8 +219,13 @@ def using_hint(keywords: Iterable[str]) -> str:
     return ""
 
 
-def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
-    """Return the fields of an `EnqueueRequest` that the options set. Raises ArgumentError."""
+def without_none(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that are given. None never replaces a default, or the value of an earlier `using`."""
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def check_option_names(options: Mapping[str, object]) -> None:
+    """Raise ArgumentError for an unknown option, whatever its value."""
     if unknown := options.keys() - _OPTIONS:
         option = min(unknown, key=str)
         near = _FOREIGN_OPTION_NAMES.get(option) or next(
@@ -177,6 +233,10 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
         )
         hint = f" (did you mean {near}?)" if near else f". The options are {', '.join(sorted(_OPTIONS))}."
         raise ArgumentError(f"unknown option {shown(option)}{hint}")
+
+
+def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
+    """Return the fields of an `EnqueueRequest` that the options set. Raises ArgumentError."""
     fields = _read_times(options) | _read_debounce(options)
     if (key := options.get("key")) is not None:
         fields["key"] = check_text(key_text(key), what="key", high=KEY_BYTES, error_class=ArgumentError)

@@ -36,7 +36,16 @@ from rowlock.errors import (
 from rowlock.model.backoff import Backoff
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration, whole_ms
-from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
+from rowlock.model.enqueue_options import (
+    CallOptions,
+    Enqueued,
+    EnqueueOptions,
+    EnqueueRequest,
+    check_option_names,
+    read_options,
+    using_hint,
+    without_none,
+)
 from rowlock.model.job_options import AttemptLimits, InsertPolicy, Policy
 from rowlock.model.late_argument import LateArgument
 from rowlock.model.limits import Limit, Template, fill
@@ -124,17 +133,13 @@ class Results(Protocol):
 class StepsOfJobs(Protocol):
     """The interface through which a job sends signals, and its attempts get their steps."""
 
-    def _send(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int: ...
+    def _send(self, job: Job[Any, Any], options: CallOptions, *signal: Any) -> int: ...
 
-    def _asend(
-        self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any
-    ) -> Awaitable[int]: ...
+    def _asend(self, job: Job[Any, Any], options: CallOptions, *signal: Any) -> Awaitable[int]: ...
 
-    def _read_published(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any: ...
+    def _read_published(self, job: Job[Any, Any], options: CallOptions, *wanted: Any) -> Any: ...
 
-    def _aread_published(
-        self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any
-    ) -> Awaitable[Any]: ...
+    def _aread_published(self, job: Job[Any, Any], options: CallOptions, *wanted: Any) -> Awaitable[Any]: ...
 
     def _open(self, job: Job[Any, Any], running: Any) -> AttemptSteps: ...
 
@@ -198,8 +203,7 @@ class Call(msgspec.Struct, Generic[H], frozen=True, gc=False):
 
     job: Job[Any, H]
     _request: EnqueueRequest
-    _call_options: Mapping[str, Any]
-    """The arguments of `using`, with `connection` and `detached`."""
+    _call_options: CallOptions
     _placeholder: LateArgument | None = None
     """The stand-in for an argument that is still missing. Such a call can't be enqueued directly."""
 
@@ -214,10 +218,9 @@ class _TakesOne(Protocol[First]):
 class ConfiguredJob(Generic[P, H]):
     """A job with options for its enqueues. Created by `job.using(…)`. It is immutable, and can be used many times."""
 
-    def __init__(self, job: Job[Any, H], options: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+    def __init__(self, job: Job[Any, H], options: CallOptions) -> None:
         self._job = job
         self._call_options = options
-        self._fields = fields
 
     def using(
         self,
@@ -234,9 +237,9 @@ class ConfiguredJob(Generic[P, H]):
                 transaction. The default is the connection of `app.bind` or of a transactional job, else Django's, else
                 a short transaction of Rowlock's own.
             detached: Join no transaction, and commit at once.
-            **options: `key`, `delay`, `run_at`, `debounce`, `debounce_max`, `expires`, `timeout`, `priority`, `queue`,
-                `lock`, `headers`, `batch` and `schema`. `EnqueueOptions` has their units and bounds. Each replaces
-                the same option of an earlier `using`.
+            **options: Any of `EnqueueOptions`, such as `key`, `delay`, `run_at`, `priority` or `queue`. That class has
+                their units and bounds. Each replaces the same option of an earlier `using`. None means "not given",
+                and replaces nothing.
 
         Returns:
             A new object with `enqueue`, `enqueue_many`, `signal`, `published`, their async forms, `prepare` and
@@ -246,19 +249,17 @@ class ConfiguredJob(Generic[P, H]):
             ArgumentError: An option is unknown, has a wrong type or is out of bounds.
             NotIncluded: No application has included the job's group.
         """
-        job = self._job
-        given: dict[str, Any] = {**self._call_options, **options}
-        joined = {name: given.pop(name) for name in ("connection", "detached") if name in given}
-        if connection is not None:
-            joined["connection"] = connection
-        if detached:
-            joined["detached"] = detached
+        earlier = self._call_options
+        given = {**earlier.given, **without_none(options)}
         try:
+            check_option_names(options)
             fields = self._read(given) if given else {}
         except ArgumentError as error:
-            error.args = (f"job {job.name!r}: {error}",)
+            error.args = (f"job {self._job.name!r}: {error}",)
             raise
-        return ConfiguredJob(job, given | joined, fields)
+        if connection is None:
+            connection = earlier.connection
+        return ConfiguredJob(self._job, CallOptions(given, fields, connection, detached or earlier.detached))
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[H]:
         """Validate and encode a call without writing it.
@@ -275,7 +276,7 @@ class ConfiguredJob(Generic[P, H]):
             EncodeError: A value doesn't fit its parameter, or the payload is larger than `job.payload_max`.
             NotIncluded: No application has included the job's group.
         """
-        return self._prepare(self._app()._payload_max, args, kwargs)
+        return CallBuilder(self._job, self._call_options).build(args, kwargs)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
         """Store a call of the function, for a worker to run. Options go to `using`.
@@ -299,13 +300,11 @@ class ConfiguredJob(Generic[P, H]):
             TransactionConflict: The database ended the caller's transaction.
             InvalidState: You have just cancelled the job with this key, and it still runs or compensates.
         """
-        app = self._app()
-        return app.enqueue_many([self._prepare(app._payload_max, args, kwargs)])[0]
+        return self._app().enqueue_many([CallBuilder(self._job, self._call_options).build(args, kwargs)])[0]
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
         """`enqueue` for async code, with the same arguments, result and errors."""
-        app = self._app()
-        return (await app.aenqueue_many([self._prepare(app._payload_max, args, kwargs)]))[0]
+        return (await self._app().aenqueue_many([CallBuilder(self._job, self._call_options).build(args, kwargs)]))[0]
 
     @overload
     def enqueue_many(
@@ -404,13 +403,11 @@ class ConfiguredJob(Generic[P, H]):
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
             RowlockError: The errors of `enqueue` that are about the connection.
         """
-        key = self._fields.get("key")
-        return self._app().steps._send(self._job, self._call_options, key, signal, value, id, dedupe)  # noqa: SLF001
+        return self._app().steps._send(self._job, self._call_options, signal, value, id, dedupe)  # noqa: SLF001
 
     async def asignal(self, signal: Signal[In], value: In, *, id: int | None = None, dedupe: str | None = None) -> int:
         """`signal` for async code, with the same arguments, result and errors."""
-        key = self._fields.get("key")
-        return await self._app().steps._asend(self._job, self._call_options, key, signal, value, id, dedupe)  # noqa: SLF001
+        return await self._app().steps._asend(self._job, self._call_options, signal, value, id, dedupe)  # noqa: SLF001
 
     def published(
         self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
@@ -435,17 +432,13 @@ class ConfiguredJob(Generic[P, H]):
             CorruptPayload: The stored value doesn't fit the type.
             ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
         """
-        key = self._fields.get("key")
-        return self._app().steps._read_published(self._job, self._call_options, key, published, id, until, timeout)
+        return self._app().steps._read_published(self._job, self._call_options, published, id, until, timeout)
 
     async def apublished(
         self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
     ) -> Out | None:
         """`published` for async code, with the same arguments, result and errors."""
-        key = self._fields.get("key")
-        return await self._app().steps._aread_published(
-            self._job, self._call_options, key, published, id, until, timeout
-        )
+        return await self._app().steps._aread_published(self._job, self._call_options, published, id, until, timeout)
 
     def _app(self) -> Enqueuer:
         return self._job._app()  # noqa: SLF001 - `Job` overrides this method
@@ -463,13 +456,71 @@ class ConfiguredJob(Generic[P, H]):
             )
         return fields
 
-    def _prepare(self, payload_max: int, args: Sequence[Any], kwargs: Mapping[str, Any], index: int = -1) -> Call:
+    def _prepare_many(
+        self, items: Iterable[Any], connection: Any, detached: bool, options: EnqueueOptions
+    ) -> list[Call]:
+        job = self._job
+        if isinstance(items, str | bytes | Mapping):
+            raise ArgumentError(f"Job {job.name!r}: enqueue_many() takes a list. For one call, use enqueue().")
+        shared = self.using(connection, detached=detached, **options)
+        builder = CallBuilder(job, shared._call_options)
+        takes_any = bool(job._parameters.names)
+        calls: list[Call] = []
+        for index, item in enumerate(items):
+            if type(item) is Call:
+                calls.append(_with_shared_options(item, job, shared))
+            elif item is None and not takes_any:  # None stands for a call of a job without parameters
+                calls.append(builder.build((), {}, index))
+            else:
+                calls.append(builder.build((item,), {}, index))
+        return calls
+
+
+def _with_shared_options(call: Call, job: Job[Any, Any], shared: ConfiguredJob[Any, Any]) -> Call:
+    """Apply the options of `job.enqueue_many` to a prepared call. The call's own options take precedence."""
+    if call.job is not job:
+        raise ArgumentError(
+            f"Job {job.name!r}: {call!r} belongs to another job. Use app.enqueue_many to enqueue different jobs "
+            "together."
+        )
+    own = call._call_options
+    common = shared._call_options
+    if common.fields:  # validate them together, because options can exclude each other
+        both = shared.using(own.connection, detached=own.detached, **own.given)._call_options
+        return Call(job, msgspec.structs.replace(call._request, **both.fields), both, call._placeholder)
+    connection = common.connection if own.connection is None else own.connection
+    both = CallOptions({**common.given, **own.given}, own.fields, connection, own.detached or common.detached)
+    return Call(job, call._request, both, call._placeholder)
+
+
+class CallBuilder:
+    """A builder of calls with the same options. It is the only place that resolves these against the job's defaults."""
+
+    def __init__(self, job: Job[Any, Any], options: CallOptions) -> None:
+        self._job = job
+        self._options = options
+        self._payload_max = job._app()._payload_max  # noqa: SLF001
+        self._parameters = job._parameters
+        self._has_templates = job._lock_template is not None or job.limit is not None
+        defaults = EnqueueRequest(
+            payload="",
+            fingerprint="",
+            queue=job.queue,
+            priority=job.priority,
+            max_attempts=job.max_attempts,
+            timeout_ms=job._timeout_ms,
+            expires=None if job.expires is None else whole_ms(job.expires),
+            ordered=job.ordered,
+        )
+        self._resolved = msgspec.structs.replace(defaults, **options.fields)
+
+    def build(self, args: Sequence[Any], kwargs: Mapping[str, Any], index: int = -1) -> Call:
         """Encode one call's arguments. For errors, `index` is its position in `enqueue_many`, or -1 outside of that."""
         job = self._job
-        parameters = job._parameters
+        parameters = self._parameters
         try:
             arguments = parameters.bind(args, kwargs, parameters.placeholder)
-            payload = parameters.encode(arguments, payload_max)
+            payload = parameters.encode(arguments, self._payload_max)
             request = self._request(payload, arguments)
         except (EncodeError, ArgumentError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
@@ -477,51 +528,20 @@ class ConfiguredJob(Generic[P, H]):
             error.args = (f"job {job.name!r}{item}: {with_stop(error)}{hint}",)
             raise
         is_missing = parameters.late is not None and arguments.get(parameters.late) is parameters.placeholder
-        return Call(job, request, self._call_options, parameters.placeholder if is_missing else None)
+        return Call(job, request, self._options, parameters.placeholder if is_missing else None)
+
+    def from_payload(self, payload: str, passed: Collection[str]) -> Call:
+        """Return the call with an encoded payload, which has the parameters `passed`."""
+        return Call(self._job, self._request(payload, passed), self._options)
 
     def _request(self, payload: str, passed: Collection[str]) -> EnqueueRequest:
-        """Return the request for a payload that has the parameters `passed`, with all options."""
-        job = self._job
-        fingerprint = job._parameters.fingerprint_of(passed)
-        request = EnqueueRequest(payload, fingerprint, None, None, None, job.priority, job.queue, None)
-        if job.expires is not None:
-            request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
-        if job._lock_template is not None or job.limit is not None:
-            lock, limit = job._limits_of(payload)
-            request = msgspec.structs.replace(request, lock=lock, limit=limit, ordered=job.ordered)
-        return msgspec.structs.replace(request, **self._fields) if self._fields else request
-
-    def _prepare_many(
-        self, items: Iterable[Any], connection: Any, detached: bool, options: EnqueueOptions
-    ) -> list[Call]:
-        job, payload_max = self._job, self._app()._payload_max
-        if isinstance(items, str | bytes | Mapping):
-            raise ArgumentError(f"Job {job.name!r}: enqueue_many() takes a list. For one call, use enqueue().")
-        shared = self.using(connection, detached=detached, **options)
-        prepare, complete, takes_any = shared._prepare, shared._complete, bool(job._parameters.names)  # noqa: SLF001
-        calls: list[Call] = []
-        for index, item in enumerate(items):
-            if type(item) is Call:
-                calls.append(complete(item))
-            elif item is None and not takes_any:  # None stands for a call of a job without parameters
-                calls.append(prepare(payload_max, (), {}, index))
-            else:
-                calls.append(prepare(payload_max, (item,), {}, index))
-        return calls
-
-    def _complete(self, call: Call) -> Call:
-        """Apply this object's `using` options to a prepared call. The call's own options take precedence."""
-        if call.job is not self._job:
-            raise ArgumentError(
-                f"Job {self._job.name!r}: {call!r} belongs to another job. Use app.enqueue_many to enqueue different "
-                "jobs together."
-            )
-        if not self._fields:
-            return Call(call.job, call._request, {**self._call_options, **call._call_options}, call._placeholder)
-        both = self.using(**call._call_options)
-        return Call(
-            call.job, msgspec.structs.replace(call._request, **both._fields), both._call_options, call._placeholder
-        )
+        fingerprint = self._parameters.fingerprint_of(passed)
+        request = msgspec.structs.replace(self._resolved, payload=payload, fingerprint=fingerprint)
+        if self._has_templates:
+            lock, limit = self._job._limits_of(payload)
+            request.lock = request.lock or lock
+            request.limit = request.limit or limit
+        return request
 
 
 class Job(ConfiguredJob[P, H]):
@@ -542,7 +562,7 @@ class Job(ConfiguredJob[P, H]):
         site: Site,
         schedule: object = None,
     ) -> None:
-        super().__init__(self, {}, {})
+        super().__init__(self, CallOptions())
         self._owner = owner
         self._handler = handler
         self.__name__: str = name.rpartition(".")[2]
@@ -623,7 +643,7 @@ class Job(ConfiguredJob[P, H]):
 
     @property
     def _insert_policy(self) -> InsertPolicy:
-        return InsertPolicy(self.name, self._names, self.max_attempts, self._timeout_ms, whole_ms(self.dedupe_for))
+        return InsertPolicy(self.name, self._names, whole_ms(self.dedupe_for))
 
     def _describe_as(self, function: Callable[..., Any], signature: Callable[..., Any]) -> None:
         """Take the name and docstring of `function`, and the parameters of `signature`, for `help` and `inspect`."""

@@ -118,12 +118,10 @@ class AttemptLimits(NamedTuple):
 
 
 class InsertPolicy(msgspec.Struct):
-    """The options of a job that an insert needs. Batches and debounces store them, so that any worker can enqueue."""
+    """The names and the `dedupe_for` of a job, by which an insert finds duplicates."""
 
     name: str
     names: tuple[str, ...]
-    max_attempts: int
-    timeout_ms: int
     dedupe_ms: int
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
@@ -18,20 +17,17 @@ from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback, Parent
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, as_call
-from rowlock.model.job_options import InsertPolicy
 from rowlock.model.limits import fill
-from rowlock.model.stored import to_builtins
+from rowlock.model.stored_call import StoredCall, check_stored
 from rowlock.store import schema
 from rowlock.store.jobs.enqueue import insert_jobs
-from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 
 
-class _Callback(InsertPolicy):
-    """A stored callback. It is self-contained, because the worker that ends the batch may not know the job."""
+class _Callback(StoredCall, kw_only=True):
+    """A stored callback."""
 
-    request: EnqueueRequest
     ended_parameter: str | None
     """The name of the callback's parameter that receives the `BatchEnded` counts."""
     templates: dict[Literal["lock", "limit"], str]
@@ -61,15 +57,14 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     values: dict[str, Any] = {}
     if parameters.first == parameters.late:
         texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
-        templates = {name: text for name, text in texts if text and not then._call_options.get(name)}
+        templates = {name: text for name, text in texts if text and name not in then._call_options.fields}
     if templates:
         known = parameters.template_values(then._request.payload)
         values = {name: value for name, value in known.items() if not parameters.is_field(name)}
-    callback = _Callback(
-        job.name, job._names, job.max_attempts, job._timeout_ms, 0, then._request, parameters.late, templates, values
+    callback = _Callback.of(
+        job._insert_policy, then._request, ended_parameter=parameters.late, templates=templates, values=values
     )
-    # Store ASCII-only JSON, because the caller's connection may use a limited character set.
-    return batches.begin(conn, db, job.name, json.dumps(to_builtins(callback)))
+    return batches.begin(conn, db, job.name, callback.encode())
 
 
 def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:
@@ -85,7 +80,7 @@ def end_batches_of(conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> 
 def _decode(row: Any) -> EnqueueCallback | Parent:
     if row.parent_id is not None:
         return Parent(row.parent_id)
-    callback = msgspec.json.decode(row.request, type=_Callback)
+    callback = _Callback.decode(row.request)
     check_stored(callback, _request(callback, BatchEnded(row.id, 0, 0, 0, 0)))
     return partial(_enqueue, callback)
 
@@ -107,4 +102,4 @@ def _request(callback: _Callback, ended: BatchEnded) -> EnqueueRequest:
 
 def _enqueue(callback: _Callback, conn: Connection, db: SqlContext, ended: BatchEnded) -> EnqueuedCallback:
     request = _request(callback, ended)
-    return EnqueuedCallback(ended.id, callback.name, request, insert_jobs(conn, db, callback, [request])[0])
+    return EnqueuedCallback(ended.id, callback.job, request, insert_jobs(conn, db, callback.policy, [request])[0])

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from datetime import datetime, timedelta
 from enum import StrEnum
 
-import msgspec
-
-from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job_options import InsertPolicy
-from rowlock.model.stored import StoredTime, to_builtins
+from rowlock.model.stored import StoredTime
+from rowlock.model.stored_call import StoredCall
 
 
 class CallStatus(StrEnum):
@@ -26,12 +23,21 @@ class CallStatus(StrEnum):
     """A call that waits until the job `waits_for_id` has ended."""
 
 
-class DebouncedCall(InsertPolicy):
-    """A call with its job's settings. It is self-contained, because the worker that merges it may not know the job."""
+class PromotionPolicy(InsertPolicy):
+    """The policy with which a merge enqueues a stored call. That call has its row, so the insert stores no other."""
 
-    key: str
-    request: EnqueueRequest
+
+class DebouncedCall(StoredCall, kw_only=True):
+    """A stored call, with the time of its enqueue."""
+
     enqueued_at: StoredTime
+
+    @property
+    def key(self) -> str:
+        """The call's key. Raises ValueError if a damaged row has none."""
+        if self.options.key is None:
+            raise ValueError("a debounced call needs a key")
+        return self.options.key
 
     def due_after(self, enqueued_at: datetime) -> datetime:
         """Return the time at which `debounce` has passed since an enqueue."""
@@ -43,12 +49,3 @@ class DebouncedCall(InsertPolicy):
         if self.request.debounce_max_ms is None:
             return due_at
         return min(due_at, first_enqueued_at + timedelta(milliseconds=self.request.debounce_max_ms))
-
-    def encode(self) -> str:
-        """Return ASCII-only JSON, because the caller's connection may use a limited character set."""
-        return json.dumps(to_builtins(self))
-
-    @classmethod
-    def decode(cls, stored: str) -> DebouncedCall:
-        """Return the call that `encode` has stored."""
-        return msgspec.json.decode(stored, type=cls)

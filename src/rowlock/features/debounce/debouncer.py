@@ -92,7 +92,7 @@ class Debouncer(Service):
         if merge is None:
             return set()
         for call, enqueued in merge.promoted:
-            context.resources.events.enqueued(context.app._meter, call.name, self.db.name, [call.request], [enqueued])
+            context.resources.events.enqueued(context.app._meter, call.job, self.db.name, [call.request], [enqueued])
         context.wake(merge.queues)
         merged = set(merge.merged)
         # Insert each new job in its own transaction, so that a lock timeout on one key doesn't fail the others.

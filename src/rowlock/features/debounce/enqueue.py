@@ -42,10 +42,7 @@ class AppendCalls:
         """Append the last call of each key, and hide new jobs from claims."""
         db, now = self._db, database_now(conn, self._db)
         results = {id(request): enqueued for request, enqueued in jobs}
-        calls = [
-            (DebouncedCall(job.name, job.names, job.max_attempts, job.timeout_ms, 0, key, each, now), results[id(each)])
-            for (_, key), (job, each) in self._last.items()
-        ]
+        calls = [(DebouncedCall.of(job, each, enqueued_at=now), results[id(each)]) for job, each in self._last.values()]
         rows = [self._row(call, enqueued) for call, enqueued in calls]
         sql.append(conn, rows)
         sql.hold_jobs(conn, db, [enqueued.id for request, enqueued in jobs if request.debounce_ms and enqueued.created])

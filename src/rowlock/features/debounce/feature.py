@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.debounce import postponed, sql, successors
-from rowlock.features.debounce.call import CallStatus, DebouncedCall
+from rowlock.features.debounce.call import CallStatus, PromotionPolicy
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import last_call
 from rowlock.model.problems import Problem
@@ -37,7 +37,7 @@ class DebounceFeature(Feature):
     def enqueue_writes(self, db: SqlContext, jobs: NewJobs) -> EnqueueWrites | None:
         debounced = [(job, each) for job, requests in jobs for each in requests if each.debounce_ms]
         # A merge that enqueues a stored call already has that call's row.
-        return AppendCalls(db, debounced) if debounced and not isinstance(debounced[0][0], DebouncedCall) else None
+        return AppendCalls(db, debounced) if debounced and not isinstance(debounced[0][0], PromotionPolicy) else None
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

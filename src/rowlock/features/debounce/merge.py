@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce import sql
-from rowlock.features.debounce.call import CallStatus, DebouncedCall
+from rowlock.features.debounce.call import CallStatus, DebouncedCall, PromotionPolicy
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import DEBOUNCED, KNOWN_HOLDS, Hold, State
@@ -69,7 +69,7 @@ class Merge:
         current = sql.rows_of(self._conn, key_hashes) if locked else []
         newer = {row.job_id or row.waits_for_id for row in current if row.id not in self._seen}
         for burst in bursts:
-            found = active.get((burst.call.name, burst.call.key))
+            found = active.get((burst.call.job, burst.call.key))
             if found is None or found.state != State.PENDING:
                 self._merge(burst, found, None)
             elif found.id in locked and found.id not in newer:
@@ -149,7 +149,8 @@ class Merge:
         if not self._promote:
             self.promotable.add(sql.key_hash(call.key))
         else:
-            [enqueued] = insert_jobs(conn, db, call, [call.request], own=True)
+            policy = PromotionPolicy(call.job, call.names, dedupe_ms=0)
+            [enqueued] = insert_jobs(conn, db, policy, [call.request], own=True)
             if enqueued.created:
                 self.promoted.append((call, enqueued))
                 due_at = max(self._now, call.due_at(burst.first_at))
@@ -165,7 +166,8 @@ class Merge:
         request = burst.call.request
         values: dict[str, object] = {"created_at": first_at, "run_at": due_at, "hold": hold.value}
         if burst.last.job_id is None:
-            values |= _columns(burst.call)
+            values |= request.columns()
+            values["expires_at"] = request.expires_at(burst.call.enqueued_at)
         transitions.DEBOUNCE.apply(self._conn, self._db, [job_id], **values)
         if due_at <= self._now and (self._release or hold == Hold.DEBOUNCE_AGAIN):
             transitions.RELEASE.apply(self._conn, self._db, [job_id])
@@ -220,20 +222,3 @@ def _can_take(job: Any, call: DebouncedCall) -> bool:
     stored = job.queue, without_marks(job.fingerprint), job.lock_name, job.limit_name, bool(job.ordered)
     new = request.queue, without_marks(request.fingerprint), request.lock, request.limit, request.ordered
     return job.hold == Hold.DEBOUNCE or stored == new
-
-
-def _columns(call: DebouncedCall) -> dict[str, object]:
-    request = call.request
-    return {
-        "payload": request.payload,
-        "fingerprint": request.fingerprint,
-        "queue": request.queue,
-        "priority": request.priority,
-        "headers": request.headers,
-        "lock_name": request.lock,
-        "limit_name": request.limit,
-        "ordered": 1 if request.ordered else None,
-        "max_attempts": call.max_attempts,
-        "timeout_ms": request.timeout_ms or call.timeout_ms,
-        "expires_at": request.expires_at(call.enqueued_at),
-    }

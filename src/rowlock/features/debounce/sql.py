@@ -14,10 +14,10 @@ from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.model.settlement import Hold
+from rowlock.model.stored_call import check_stored
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.jobs import transitions
-from rowlock.store.jobs.insert import check_stored
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import HOLDS_KEY, IS_CANCELLED, as_str, uncached
@@ -52,7 +52,7 @@ def _job_names(row: Any) -> tuple[str, ...]:
 def _call(row: Any) -> DebouncedCall:
     call = DebouncedCall.decode(row.request)
     check_stored(call, call.request)
-    if (_job_names(row), row.key_hash, call.request.key) != (call.names, key_hash(call.key), call.key):
+    if (_job_names(row), row.key_hash) != (call.names, key_hash(call.key)):
         raise ValueError("the columns don't match the call")
     if not all(EARLIEST <= time < LATEST for time in (row.created_at, call.enqueued_at)):
         raise ValueError("the call's time is out of range")

@@ -38,7 +38,7 @@ def predecessors_matching(conn: Connection, db: SqlContext, matches: Callable[[s
     newest = text(f"SELECT id, waits_for_id FROM {_successors(db)} ORDER BY waits_for_id DESC LIMIT {MAX_SEARCHED}")
     jobs: dict[int, int] = {row.id: row.waits_for_id for row in fetch(conn, newest)}
     calls = sql.calls_of(conn, db, jobs)
-    return {jobs[id] for id, call in calls if matches(f"{call.name} {call.key} {call.request.payload}")}
+    return {jobs[id] for id, call in calls if matches(f"{call.job} {call.key} {call.payload}")}
 
 
 def arguments_after(conn: Connection, db: SqlContext, job_id: int) -> bytes | None:
@@ -47,7 +47,7 @@ def arguments_after(conn: Connection, db: SqlContext, job_id: int) -> bytes | No
     if last is None or last.job_id is not None:
         return None
     call = dict(sql.calls_of(conn, db, [last.id])).get(last.id)
-    return None if call is None else call.request.payload.encode()
+    return None if call is None else call.payload.encode()
 
 
 def cancel_notice(jobs: Mapping[Database, Collection[int]]) -> str:

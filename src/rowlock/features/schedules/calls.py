@@ -7,24 +7,14 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
-import msgspec
-
 from rowlock.errors import ArgumentError
 from rowlock.model.calls import shared_connection
-from rowlock.model.job import Call, Job, as_call
+from rowlock.model.enqueue_options import CallOptions
+from rowlock.model.job import Call, CallBuilder, Job, as_call
 from rowlock.model.payload.fingerprint import without_marks
+from rowlock.model.stored_call import StoredCall, StoredOptions, check_stored
 
-_UNSUPPORTED = ("run_at", "delay", "batch", "debounce", "debounce_max")
-
-
-class StoredCall(msgspec.Struct, gc=False, omit_defaults=True):
-    """The encoded arguments, and the options of `using`. All other options come from the job's declaration."""
-
-    payload: str
-    options: dict[str, Any] = {}
-
-
-decode_call = msgspec.json.Decoder(StoredCall).decode
+UNSUPPORTED_OPTIONS = ("run_at", "delay", "batch", "debounce", "debounce_max")
 
 
 def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str) -> Call:
@@ -33,8 +23,8 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
     if call is None:
         raise ArgumentError(f"{where}: `call` is a {type(given).__name__}. Pass a job, or job.prepare(…).")
     shared_connection([call], jobs, None, False, who=where)
-    for option, value in call._call_options.items():
-        if option in _UNSUPPORTED and value is not None:
+    for option, value in call._call_options.given.items():
+        if option in UNSUPPORTED_OPTIONS:
             raise ArgumentError(f"{where}: a scheduled call can't have `{option}`. Remove it from using(…).")
         if isinstance(value, datetime):
             raise ArgumentError(
@@ -44,21 +34,24 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
 
 
 def encode_call(call: Call) -> str:
-    """Return a call as ASCII JSON, because the caller's connection may use a limited character set."""
-    given = {**call._call_options, "key": call._request.key, "headers": json.loads(call._request.headers or "null")}
-    options = {
-        name: value.total_seconds() if isinstance(value, timedelta) else value
-        for name, value in given.items()
-        if value is not None and name not in ("connection", "detached", "schema")
-    }
-    return json.dumps(msgspec.to_builtins(StoredCall(call._request.payload, options)))
+    """Return a call with only the options of `using`. Each run takes the others from the job's declaration."""
+    request = call._request
+    options = StoredOptions(**call._call_options.fields)
+    return StoredCall(
+        job=call.job.name, fingerprint=request.fingerprint, payload=request.payload, options=options
+    ).encode()
 
 
 def restore_call(job: Job[Any, Any], signature: str, text: str) -> Call:
     """Return a stored call, converted from the fingerprint `signature`. Raises whatever `accepts` functions raise."""
-    stored = decode_call(text)
+    stored = StoredCall.decode(text)
     payload = stored.payload
     if without_marks(signature) != job._parameters.fingerprint:
         payload = job._parameters.encode(job._decode(signature, payload))
-    configured = job.using(**stored.options) if stored.options else job
-    return Call(job, configured._request(payload, json.loads(payload)), stored.options)
+    if stored.options.timeout_ms is not None:  # raises if the job no longer allows such a long timeout
+        job.using(timeout=timedelta(milliseconds=stored.options.timeout_ms))
+    fields = stored.options.fields()
+    call = CallBuilder(job, CallOptions(fields=fields)).from_payload(payload, json.loads(payload))
+    if fields:
+        check_stored(stored, call._request)
+    return call

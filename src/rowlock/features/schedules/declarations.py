@@ -71,7 +71,7 @@ class DeclaredSchedules:
                 what = "the name" if each == name else f"the alias {shown(each)}"
                 raise DeclarationError(f"{where}: {what} is taken by {other.where}. Rename one of them.")
         call = checked_call(given, self._jobs(), where=where)
-        if call._call_options.get("schema") is not None:
+        if call._call_options.schema is not None:
             raise DeclarationError(
                 f"{where}: declared schedules run in the main schema. For a tenant's schema, use app.schedules.put."
             )

@@ -12,7 +12,6 @@ from msgspec import DecodeError
 from sqlalchemy.engine import Connection
 
 from rowlock.features.schedules import sql
-from rowlock.features.schedules.calls import decode_call
 from rowlock.features.schedules.changes import not_found
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.resolver import (
@@ -30,6 +29,7 @@ from rowlock.features.schedules.sql import Fault, ScheduleRow
 from rowlock.model.durations import about
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
+from rowlock.model.stored_call import StoredCall
 from rowlock.model.validation import counted, did_you_mean
 from rowlock.store import payload_schemas
 from rowlock.store.admin.records import listed, phase_of
@@ -189,7 +189,7 @@ def _next_run(schedule: Schedule, row: ScheduleRow | None, now: datetime) -> dat
 def _arguments(own: Definition | None, rows: Sequence[ScheduleRow]) -> str | None:
     """Return the declared or else the stored arguments, or None if they can't be read."""
     try:
-        request = own.call()._request if own else decode_call(rows[0].request)
+        request = own.call()._request if own else StoredCall.decode(rows[0].request)
     except (DecodeError, RecursionError):
         return None
     return request.payload

@@ -19,10 +19,10 @@ import msgspec
 from sqlalchemy import ColumnElement, Select, String, cast, func, or_, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.schedules.calls import decode_call
 from rowlock.model.batched import batched
 from rowlock.model.enqueue_options import EARLIEST
 from rowlock.model.settlement import State
+from rowlock.model.stored_call import StoredCall
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import announced_since
@@ -140,7 +140,7 @@ def _check(row: Any) -> None:
         raise ValueError("a time is out of range")
     msgspec.json.decode(row.timing, type=_Timing)
     if not row.timing_hash:
-        decode_call(row.request)
+        StoredCall.decode(row.request)
 
 
 def _times(backlog: str) -> list[datetime]:

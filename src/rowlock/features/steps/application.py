@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Call, Job
+from rowlock.model.job import Job
 from rowlock.store.connections.database import Database
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.setup.application import AppView
@@ -18,7 +18,7 @@ class StepsApp(AppView, Protocol):
     @property
     def _events(self) -> Events: ...
 
-    def _database_of(self, call: Call) -> Database: ...
+    def _database_of(self, job: Job[Any, Any], schema: str | None) -> Database: ...
 
     def _enqueued(
         self, db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], results: list[Enqueued]

@@ -63,7 +63,7 @@ def check(app: StepsApp, db: Database, calls: Sequence[Call]) -> None:
     for call in calls:
         if call._request.batch is not None or call._request.debounce_ms:
             raise ArgumentError(f"Child {call.job.name!r} can't have a batch or a debounce. Remove that option.")
-    for call in {(call.job, call._call_options.get("schema")): call for call in calls}.values():
+    for call in {(call.job, call._call_options.schema): call for call in calls}.values():
         if of_call(app.databases, call).name != db.name:
             raise ArgumentError(
                 f"Child {call.job.name!r} is in another database or schema than its parent. Use {db.name!r}."
@@ -94,7 +94,7 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
 
 def _requests(conn: Connection, parent: int, batch: Batch, calls: Calls) -> dict[Job[Any, Any], list[EnqueueRequest]]:
     """Return the calls by job, as members of `batch`. Raises `ArgumentError` if an ordered lock forbids them."""
-    turn = ordered_locks.turn_of(conn, parent) if any(job.ordered for job, _ in calls) else None
+    turn = ordered_locks.turn_of(conn, parent) if any(request.ordered for _, request in calls) else None
     requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
     for job, request in calls:
         member = msgspec.structs.replace(request, batch=batch)

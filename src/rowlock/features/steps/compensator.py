@@ -102,7 +102,7 @@ class Compensator(Service):
         events = context.resources.events
         if advanced.started is not None:
             call, enqueued = advanced.started
-            events.enqueued(context.app._meter, call.name, database, [call.request], [enqueued])
+            events.enqueued(context.app._meter, call.job, database, [call.request], [enqueued])
         if advanced.queues:
             context.wake(advanced.queues)
         if (job := advanced.ended) is not None and job.state is State.CANCELLED:

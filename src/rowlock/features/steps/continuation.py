@@ -44,8 +44,8 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
     columns: dict[str, str | int | None] = {
         "payload": request.payload,
         "fingerprint": request.fingerprint,
-        "max_attempts": job.max_attempts,
-        "timeout_ms": max(record.timeout_ms, job._timeout_ms),  # the enqueue may have asked for a longer one
+        "max_attempts": request.max_attempts,
+        "timeout_ms": max(record.timeout_ms, request.timeout_ms),  # the enqueue may have asked for a longer one
     }
     if job._lock_template or job.limit:  # follow the arguments, but otherwise keep a lock that the enqueue has named
         lock, limit = job._limits_of(job._parameters.encode(job._decode(record.fingerprint, record.payload)))

@@ -11,12 +11,13 @@ from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import children, ordered_locks, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, own
-from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, StoredCall, key_of
+from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, key_of
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.outcomes import Snooze
 from rowlock.model.steps import POINT, AddCompensation, CancelAfter, DropCompensation, Marker, Patched, PointOfNoReturn
+from rowlock.model.stored_call import StoredCall
 from rowlock.model.validation import check_span, shown
 from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue
@@ -65,8 +66,8 @@ class Marking:
         job, request = call.job, self._app._events.enqueuing(call)
         if request.ordered:
             yield from self._check_ordered_lock(job, request)
-        # Without `dedupe_for`, or the compensation of an earlier run would count for this one.
-        value = StoredCall(job.name, job._names, job.max_attempts, job._timeout_ms, 0, request).encode()
+        # Escapes would count towards the size limit, and Rowlock's own connection needs none.
+        value = StoredCall.of(job._insert_policy, request).encode(ensure_ascii=False)
         journal.check_size(name, value)
         yield from save_for_enqueue(journal.db, {job._parameters.fingerprint: job._parameters.schema}, None)
         journal.note_saga()
@@ -97,8 +98,8 @@ class Marking:
             raise StepError(f"Compensation {self._name!r} can't be added. {error}") from None
 
     def _check_same(self, stored: StoredCall, call: Call) -> None:
-        arguments = [msgspec.json.decode(each.payload) for each in (stored.request, call._request)]
-        if stored.name not in call.job._names or arguments[0] != arguments[1]:
+        arguments = [msgspec.json.decode(each.payload) for each in (stored, call._request)]
+        if stored.job not in call.job._names or arguments[0] != arguments[1]:
             raise StepError(
                 f"An earlier run has added compensation {self._name!r} with another call. Drop that one first, or put "
                 "ctx.run_number into the name."

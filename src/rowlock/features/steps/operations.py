@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import func, select, text
@@ -19,8 +18,8 @@ from rowlock.features.steps.codecs import encode_signal, published_codec, signal
 from rowlock.features.steps.inspection import JobSteps, of_job
 from rowlock.features.steps.rows import PUBLISHED
 from rowlock.model.durations import MAX_DELAY, Duration, whole_ms
-from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call, Job
+from rowlock.model.enqueue_options import CallOptions
+from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.steps import NAME_BYTES, AttemptSteps, Compensation, Published, Signal, Until, declared_signals
 from rowlock.model.validation import check_int, check_text, did_you_mean, shown
@@ -30,14 +29,13 @@ from rowlock.store.admin.records import MAX_ID
 from rowlock.store.connections.caller import Sync, Write
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import On, Operation, Step, atomically
-from rowlock.store.connections.registry import of_call, pick
+from rowlock.store.connections.registry import destination, pick
 from rowlock.store.sql_context import in_snapshot
 from rowlock.store.types import as_str
 
 if TYPE_CHECKING:
     from rowlock.worker.attempts.running_job import RunningJob
 
-_NO_REQUEST = EnqueueRequest("", "", None, None, None, 0, "", None)
 _c = schema.job.c
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
 """The shortest and the longest pause of a caller that waits for a published value."""
@@ -155,17 +153,16 @@ class Steps:
 
     # --- for jobs and attempts --------------------------------------------------------------------------------
 
-    def _send(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int:
-        return self._sending(job, options, key, *signal).run(options.get("connection"), f"job {job.name!r}")
+    def _send(self, job: Job[Any, Any], options: CallOptions, *signal: Any) -> int:
+        return self._sending(job, options, *signal).run(options.connection, f"job {job.name!r}")
 
-    async def _asend(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *signal: Any) -> int:
-        return await self._sending(job, options, key, *signal).arun(options.get("connection"), f"job {job.name!r}")
+    async def _asend(self, job: Job[Any, Any], options: CallOptions, *signal: Any) -> int:
+        return await self._sending(job, options, *signal).arun(options.connection, f"job {job.name!r}")
 
     def _sending(
         self,
         job: Job[Any, Any],
-        options: Mapping[str, Any],
-        key: str | None,
+        options: CallOptions,
         signal: Signal[Any],
         value: object,
         id: int | None,
@@ -173,27 +170,27 @@ class Steps:
     ) -> Write[int]:
         """Check a signal, and return the write that sends it."""
         encoded, dedupe = encode_signal(signal, value, self._app.settings.job.payload_max), _checked_dedupe(dedupe)
-        receiver = _key_or_id(job, key, id, "signal")
-        db = self._app._database_of(Call(job, _NO_REQUEST, options))
+        receiver = _key_or_id(job, options.fields.get("key"), id, "signal")
+        db = self._app._database_of(job, options.schema)
 
         def operation() -> Operation[int]:
             found = yield from _find(db, job, receiver)
             yield Step(lambda conn: sql.send(conn, db, found, signal.name, encoded, dedupe))
             return found
 
-        label, detached = f"signal {signal.name!r} to {job.name!r}", "detached" in options
+        label, detached = f"signal {signal.name!r} to {job.name!r}", options.detached
         return Write(self._app._binding, db, operation(), detached, label=label, is_deduplicated=dedupe is not None)
 
-    def _read_published(self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any) -> Any:
-        db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
+    def _read_published(self, job: Job[Any, Any], options: CallOptions, *wanted: Any) -> Any:
+        db = destination(self._app.databases, job.database, options.schema)
+        reader = _Reader(job, options.fields.get("key"), *wanted)
         while pause_s := reader.pause_after(db.run(reader.poll)):
             time.sleep(pause_s)
         return reader.value
 
-    async def _aread_published(
-        self, job: Job[Any, Any], options: Mapping[str, Any], key: str | None, *wanted: Any
-    ) -> Any:
-        db, reader = of_call(self._app.databases, Call(job, _NO_REQUEST, options)), _Reader(job, key, *wanted)
+    async def _aread_published(self, job: Job[Any, Any], options: CallOptions, *wanted: Any) -> Any:
+        db = destination(self._app.databases, job.database, options.schema)
+        reader = _Reader(job, options.fields.get("key"), *wanted)
         while pause_s := reader.pause_after(await db.aread_concurrently(reader.poll)):  # noqa: ASYNC110 - a poll
             await asyncio.sleep(pause_s)
         return reader.value

@@ -11,10 +11,11 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps.rows import OUTSTANDING, StepKind, StepStatus, StoredCall
+from rowlock.features.steps.rows import OUTSTANDING, StepKind, StepStatus
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation
+from rowlock.model.stored_call import StoredCall
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.audit import AuditContext
@@ -146,7 +147,7 @@ def unknown_calls(conn: Connection, db: Database, known: KnownVersions) -> list[
     for value in conn.scalars(statement):
         with suppress(msgspec.MsgspecError):  # `status` reports unreadable rows
             call = StoredCall.decode(value)
-            counts[JobVersion(call.name, call.request.fingerprint)] += 1
+            counts[JobVersion(call.job, call.fingerprint)] += 1
     payload_schemas.load(conn, db, [version.fingerprint for version in counts])
     unknown = [version for version in counts if version not in known]
     return [

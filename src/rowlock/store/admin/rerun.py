@@ -7,11 +7,11 @@ from itertools import groupby
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
-from sqlalchemy import ColumnElement, column, func, select
+from sqlalchemy import ColumnElement, String, column, func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.enqueue_options import COLUMNS, EnqueueRequest
 from rowlock.model.job_options import InsertPolicy
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import schema
@@ -25,7 +25,9 @@ from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.jobs.transitions import RERUN
 from rowlock.store.types import as_str, uncached
 
-_STRINGS = ("job", "fingerprint", "payload", "key", "queue", "headers", "lock_name", "limit_name")
+_READ = ("id", "job", "key", *COLUMNS)
+_STRINGS = [name for name in _READ if isinstance(schema.job.c[name].type, String)]
+_OTHERS = [name for name in _READ if name not in _STRINGS]
 
 
 class Rerun(RunAgain):
@@ -67,7 +69,8 @@ class Rerun(RunAgain):
         copies: dict[int, int] = {}
         for (policy, _), group in groupby(self._read(conn, planned.ids), self._insert_of):
             originals = list(group)
-            results = insert_jobs(conn, self.db, policy, [_copy(each) for each in originals])
+            requests = [EnqueueRequest.from_columns(vars(each)) for each in originals]
+            results = insert_jobs(conn, self.db, policy, requests)
             for original, enqueued in zip(originals, results, strict=True):
                 (copies if enqueued.created else planned.conflicts)[original.id] = enqueued.id
         return planned._replace(ids=list(copies), new_ids=tuple(copies.values()))
@@ -79,33 +82,16 @@ class Rerun(RunAgain):
     def _policy(self, row: Any) -> InsertPolicy:
         names = self.names(row)
         # With `dedupe_for`, the original would count as a duplicate.
-        return InsertPolicy(names[0], names, row.max_attempts, row.timeout_ms, dedupe_ms=0)
+        return InsertPolicy(names[0], names, dedupe_ms=0)
 
     def _read(self, conn: Connection, ids: Sequence[int]) -> list[SimpleNamespace]:
         """Return the jobs with their exact strings, whatever the character set of a caller's connection."""
         dialect = self.db.dialect
         strings = ", ".join(f"{dialect.raw(name)} AS {dialect.quoted(name)}" for name in _STRINGS)
         statement = (
-            f"SELECT id, priority, max_attempts, timeout_ms, ordered, {strings} FROM rowlock_job"
-            f" WHERE id {dialect.in_ids(ids)} ORDER BY id"
+            f"SELECT {', '.join(_OTHERS)}, {strings} FROM rowlock_job WHERE id {dialect.in_ids(ids)} ORDER BY id"
         )
         return [
             SimpleNamespace(**{name: as_str(value) for name, value in row._asdict().items()})
             for row in fetch(conn, uncached(statement))
         ]
-
-
-def _copy(row: Any) -> EnqueueRequest:
-    return EnqueueRequest(
-        payload=row.payload,
-        fingerprint=row.fingerprint,
-        key=row.key,
-        run_at=None,
-        delay_ms=None,
-        priority=row.priority,
-        queue=row.queue,
-        headers=row.headers,
-        lock=row.lock_name,
-        limit=row.limit_name,
-        ordered=bool(row.ordered),
-    )

@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from rowlock.errors import DeclarationError, SettingsError, WrongDatabase
+from rowlock.model.batches import Batch
 from rowlock.model.job import Call
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
@@ -144,8 +145,14 @@ def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
 
 def of_call(databases: Mapping[str, Database], call: Call) -> Database:
     """Return the database and schema that a call goes to. Raises WrongDatabase for a schema that isn't listed."""
-    name, batch = call.job.database, call._request.batch
-    if (schema := call._call_options.get("schema")) is not None:
+    return destination(databases, call.job.database, call._call_options.schema, call._request.batch)
+
+
+def destination(
+    databases: Mapping[str, Database], name: str, schema: str | None, batch: Batch | None = None
+) -> Database:
+    """Return the database `name` in this schema, else in that of the batch, else in the current one."""
+    if schema is not None:
         return _in_schema(databases, name, schema)
     if batch is not None and (db := databases.get(batch.database)) is not None and db.declared_name == name:
         return db

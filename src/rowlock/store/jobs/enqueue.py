@@ -134,8 +134,6 @@ def check_order(requests: Requests) -> None:
     """
     sort_keys: dict[str, tuple[str, str | None]] = {}
     for job, of_job in requests.items():
-        if not job.ordered:
-            continue
         for request in of_job:
             if not request.ordered or request.lock is None:
                 continue

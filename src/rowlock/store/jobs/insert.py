@@ -9,20 +9,17 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Collection, Sequence
-from datetime import UTC, datetime
-from typing import Any, cast
+from datetime import datetime
 
+import msgspec
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseBusy
 from rowlock.model.batched import batched
-from rowlock.model.durations import MAX_DELAY, whole_ms
-from rowlock.model.enqueue_options import EARLIEST, NO_ID, Enqueued, EnqueueRequest
-from rowlock.model.job_options import DEDUPE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, InsertPolicy
+from rowlock.model.enqueue_options import NO_ID, Enqueued, EnqueueRequest
+from rowlock.model.job_options import InsertPolicy
 from rowlock.model.settlement import State
-from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_int, check_text
-from rowlock.store import schema
 from rowlock.store.jobs.freed_keys import cancelled_by, freed, uncommitted_keys
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import KeyedJob, NewJob
@@ -33,35 +30,6 @@ CHUNK_CHARACTERS = 1 << 20
 """Max characters of payload in one INSERT of several rows: servers bound the length of a statement."""
 DEBOUNCED_WAIT_MS = 100
 """The lock timeout of an INSERT in a savepoint if it has a debounced key, which must not wait for others."""
-_FINGERPRINT_LENGTH = cast("Any", schema.job.c.fingerprint.type).length
-
-
-def check_stored(job: InsertPolicy, request: EnqueueRequest) -> None:
-    """Raise an exception if a call that was read from a table has a value that the insert could refuse."""
-    for name in (job.name, job.names[0], *job.names):
-        check_text(name, what="a name", high=NAME_BYTES)
-    for text, high in (
-        (request.fingerprint, _FINGERPRINT_LENGTH),
-        (request.queue, QUEUE_BYTES),
-        (request.key, KEY_BYTES),
-    ):
-        if text is not None:
-            check_text(text, what="an option", high=high)
-    if any("\0" in text for text in (request.payload, request.headers, request.lock, request.limit) if text):
-        raise ValueError("a string has a NUL character")
-    if request.batch is not None:
-        raise ValueError("a stored call has no batch")
-    if any(len(text) > KEY_BYTES for text in (request.lock, request.limit) if text):
-        raise ValueError("a lock or a limit is too long")
-    check_int(request.priority, what="priority", low=0, high=PRIORITY_MAX)
-    check_int(job.max_attempts, what="max_attempts", low=1, high=MAX_ATTEMPTS)
-    check_int(request.timeout_ms or job.timeout_ms, what="timeout_ms", low=1, high=whole_ms(TIMEOUT_MAX))
-    check_int(job.dedupe_ms, what="dedupe_ms", low=0, high=whole_ms(DEDUPE_MAX))
-    for when in (request.run_at, request.delay_ms, request.expires, request.debounce_ms, request.debounce_max_ms):
-        if isinstance(when, int):
-            check_int(when, what="a duration", low=0, high=whole_ms(MAX_DELAY))
-        elif when is not None and when.astimezone(UTC) < EARLIEST:
-            raise ValueError("a time is before 1970")
 
 
 class Insertion:
@@ -80,22 +48,13 @@ class Insertion:
         self._rows = [
             NewJob(
                 job=job.name,
-                fingerprint=each.fingerprint,
-                payload=each.payload,
                 key=each.key,
-                queue=each.queue,
-                priority=each.priority,
                 run_at=each.run_at,
                 delay_ms=each.delay_ms,
-                max_attempts=job.max_attempts,
-                timeout_ms=each.timeout_ms or job.timeout_ms,
-                headers=each.headers,
                 nonce=f"{self._prefix}{number:08x}",
                 exact=exact,
-                lock_name=each.lock,
-                limit_name=each.limit,
                 batch_id=None if each.batch is None else each.batch.id,
-                ordered=1 if each.ordered else None,
+                **each.columns(),
             )
             for number, each in enumerate(requests)
         ]
@@ -299,7 +258,8 @@ class Insertion:
         """Return the row with `expires_at`. For a schedule's run, expiry counts from its scheduled time."""
         if (request := self._expiring.get(row.nonce)) is None:
             return row
-        return row._replace(expires_at=request.expires_at(row.run_at if row.exact and row.run_at else now))
+        start = row.run_at if row.exact and row.run_at else now
+        return msgspec.structs.replace(row, expires_at=request.expires_at(start))
 
     def _reuse_freed_keys(self, own: Connection, conn: Connection) -> None:
         """Insert the keys that the caller's open transaction has freed. It has their locks, so this doesn't wait."""
@@ -368,8 +328,7 @@ def _chunks(rows: Sequence[NewJob]) -> list[list[NewJob]]:
     characters = 0
     for row in rows:
         characters += len(row.payload)
-        full = not chunks or len(chunks[-1]) >= CHUNK or characters > CHUNK_CHARACTERS
-        if full or row.timeout_ms != chunks[-1][0].timeout_ms:  # all rows of an INSERT share `timeout_ms`
+        if not chunks or len(chunks[-1]) >= CHUNK or characters > CHUNK_CHARACTERS:
             chunks.append([])
             characters = len(row.payload)
         chunks[-1].append(row)

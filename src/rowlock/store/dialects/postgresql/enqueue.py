@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar
 
+from msgspec.structs import asdict
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
 
 from rowlock.store.dialects.base import DialectPart, fetch
@@ -44,12 +45,12 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         # Use the statement's start time for all rows. The caller's transaction may have started long ago.
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:
-            given = {name: value for name, value in rows[0]._asdict().items() if value is not None}
+            given = {name: value for name, value in asdict(rows[0]).items() if value is not None}
             statement = sql.insert_one(now, tuple(given), rows[0].exact, rows[0].has_extras, table)
             params = given | check | db.now_params()
         else:
             arrays = sql.arrays_of(rows)
-            params = rows[0]._asdict() | arrays | db.now_params()
+            params = asdict(rows[0]) | arrays | db.now_params()
             statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.has_extras for row in rows))
         due = {row.queue for row in rows if row.exact or not (row.run_at or row.delay_ms)}
         with self._to_notify(conn, db, due) as queues:

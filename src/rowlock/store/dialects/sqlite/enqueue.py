@@ -20,6 +20,7 @@ from rowlock.store.types import (
     Inserted,
     KeyedJob,
     NewJob,
+    extra_values,
 )
 from rowlock.store.utc_datetime import to_text
 
@@ -52,7 +53,7 @@ class SQLiteEnqueue(DialectPart, EnqueueHooks):
                 row.nonce,
                 at,
                 row.expires_at and to_text(row.expires_at),
-                *((row.lock_name, row.limit_name, row.wait_key, row.batch_id, row.ordered) if extras else ()),
+                *((row.wait_key, *extra_values(row)) if extras else ()),
             )
             for row in rows
         ]
