@@ -45,7 +45,7 @@ FAULTS = ("kill", "deploy", "exception", "replay")
 every_fault = pytest.mark.parametrize("fault", FAULTS)
 _URL = re.compile(r"\bsqlite:///(?!results)\w+\.db|postgresql://db\.example/shop")
 _DECLARES = re.compile(r"app\.(limit|lifecycle|schedule)\(")
-_DEMONSTRATES = re.compile(r"enqueue\(|app\.jobs\.|\.connect\(|create_app\(")
+_DEMONSTRATES = re.compile(r"enqueue(_many)?\(|app\.jobs\.|\.connect\(|create_app\(")
 
 
 class _LogEffects(ast.NodeTransformer):
