@@ -100,7 +100,8 @@ def declare_task(
     job = app._group._add_job(  # noqa: SLF001
         where, name, Parameters(parameters, where=where, names={}), options, {}, handler, site, can_be_typed=False
     )
-    job._command, job._time_limit = command, timedelta(seconds=min(time_limit, job.timeout.total_seconds()))
+    job._definition.command = command
+    job._definition.time_limit = timedelta(seconds=min(time_limit, job.timeout.total_seconds()))
     return job
 
 
@@ -117,7 +118,9 @@ def undeclare(app: App, job: Job[Any, Any], *, limits: Collection[str] = ()) -> 
     """
     declared = app._group._jobs  # noqa: SLF001
     if job not in declared:
-        raise DeclarationError(f"{job._where} isn't declared on {app!r}. Pass a job that declare_task returned.")
+        raise DeclarationError(
+            f"{job._definition.where} isn't declared on {app!r}. Pass a job that declare_task returned."
+        )
     declared.remove(job)
     app._declared.reconfigure(app.settings.job, [job], limits)  # noqa: SLF001
 

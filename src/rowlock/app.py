@@ -61,7 +61,17 @@ from rowlock.model.limits import Limit, read_limit
 from rowlock.model.log import log
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.problems import MAX_WAIT
-from rowlock.model.settings.settings import Settings, default_file
+from rowlock.model.settings.settings import (
+    Settings,
+    default_file,
+    has_setting,
+    tenant_schemas,
+    with_errors,
+    with_job_defaults,
+    with_served_schemas,
+    with_strict,
+    with_workers,
+)
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store import migrations
@@ -201,9 +211,10 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """The command line's APP, such as "shop:create_app()". Handler processes load the application the same way."""
         if type(strict) is not bool:
             raise DeclarationError(f"App: `strict` must be True or False, not {shown(strict)}.")
-        loaded = Settings.load(default_file() if settings is None else settings)._with_errors(errors)
+        loaded = Settings.load(default_file() if settings is None else settings)
+        loaded = with_errors(loaded, errors)
         if strict:
-            loaded = loaded._with_strict()
+            loaded = with_strict(loaded)
         default = str(url_or_engine) if isinstance(url_or_engine, UrlObject) else url_or_engine
         others = {name: str(each) if isinstance(each, UrlObject) else each for name, each in (databases or {}).items()}
         self._parts = Parts(loaded, self._configure(default, others, loaded))
@@ -219,7 +230,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._subscriptions = DeclaredSubscriptions()
         self._own_group = JobGroup(typed=typed)
         self._hooks = Hooks(
-            schemas={tenant_name(db, name): name for db in loaded.database for name in loaded._tenants(db)}
+            schemas={tenant_name(db, name): name for db in loaded.database for name in tenant_schemas(loaded, db)}
         )
         if self._hooks.schemas:
             self._hooks.middleware.append(_in_schema_of_job)
@@ -286,11 +297,6 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _declared_limits(self) -> Mapping[str, Limit]:
         """The limits that `app.limit(…)` declared, by name."""
         return self._declared.limits
-
-    @property
-    def _payload_max(self) -> int:
-        """The maximum size in bytes of an encoded payload."""
-        return self._parts.settings.job.payload_max
 
     # --- operations ---------------------------------------------------------------------------------------
     # Each is created once, so that `patch.object(app.jobs, "cancel")` reaches the object that the program uses.
@@ -565,7 +571,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _prepare_by_hand(self, job: Job[Any, Any], arguments: Arguments, options: Mapping[str, Any]) -> Call:
         """Return a call with arguments by name, and options of `using`. An integration overrides this for its tasks."""
         builder = CallBuilder(job, job.using(**options)._call_options)
-        return builder.from_payload(job._parameters.encode(arguments, self._payload_max), arguments)
+        return builder.from_payload(
+            job._definition.parameters.encode(arguments, self.settings.job.payload_max), arguments
+        )
 
     def _enqueue_write(self, calls: Sequence[Call], detached: bool) -> Write[list[Enqueued]]:
         db = self._database_of_call(calls[0])
@@ -612,7 +620,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _database_of(self, job: Job[Any, Any], schema: str | None, batch: Batch | None = None) -> Database:
         databases = self._parts.databases.all()
         if job.database not in databases:
-            raise DeclarationError(not_configured(job._where, job.database, databases))
+            raise DeclarationError(not_configured(job._definition.where, job.database, databases))
         return destination(databases, job.database, schema, batch)
 
     # --- the lifecycle ------------------------------------------------------------------------------------
@@ -632,9 +640,9 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Apply `rowlock run --concurrency`. It replaces the settings' numbers, unless the application is strict."""
         settings = self.settings
         if not settings.job.strict:
-            self._parts = replace(self._parts, settings=settings._with_workers(slots, queues={}))
-        elif not settings._has_setting("job.workers"):
-            self._parts = replace(self._parts, settings=settings._with_workers(slots, settings.job.queues))
+            self._parts = replace(self._parts, settings=with_workers(settings, slots, queues={}))
+        elif not has_setting(settings, "job.workers"):
+            self._parts = replace(self._parts, settings=with_workers(settings, slots, settings.job.queues))
         elif slots != settings.job.workers:
             log.warning(
                 "--concurrency %d is ignored, because the settings take precedence in strict mode. job.workers is %d "
@@ -647,13 +655,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _set_job_defaults(self, more: Mapping[str, int]) -> None:
         """Add defaults for the section `job`, and apply all. A value of the settings or the command line stays."""
         self._job_defaults.update(more)
-        if (settings := self.settings._with_job_defaults(self._job_defaults)) is not self.settings:
+        if (settings := with_job_defaults(self.settings, self._job_defaults)) is not self.settings:
             self._parts = replace(self._parts, settings=settings)
         self._declared.settings = settings.job
 
     def _serve_schemas(self, schemas: Sequence[str]) -> None:
         """Apply `rowlock run --schema`."""
-        self._parts = replace(self._parts, settings=self.settings._with_served_schemas(schemas))
+        self._parts = replace(self._parts, settings=with_served_schemas(self.settings, schemas))
 
     def _hosted(self) -> AbstractContextManager[None]:
         """Return the context in which another library's worker runs. An integration overrides this."""
@@ -667,7 +675,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def _names_of(self, name: str) -> Sequence[str]:
         """Return the name and the aliases of the job that has this name or alias."""
-        return job._names if (job := self._declared.jobs.get(name)) else (name,)
+        return job._definition.names if (job := self._declared.jobs.get(name)) else (name,)
 
     def load(self) -> None:
         """Complete the declarations: call the hooks of `on_load`, and read annotations that had to wait for imports.
@@ -679,7 +687,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         for hook in self._hooks.on_load:
             hook()
         for job in self.declared_jobs.values():
-            _ = job._codecs
+            _ = job._definition.codecs
 
     def check(self) -> list[Finding]:
         """Return the problems of the declarations and settings, as `rowlock check` prints them. Runs no query.

@@ -20,7 +20,7 @@ from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
 from rowlock.model.intact import intact
 from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, has_setting
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
 from rowlock.store.connections.database import Database
@@ -108,7 +108,7 @@ class Rowlock(App):
     def _databases_of(self, app: Flask) -> Databases:
         settings, others = self.settings, self._other_databases or {}
         target = cast("dict[str, Any]", app.config).get("ROWLOCK_DATABASE_URL")
-        in_settings = settings._has_setting("database.default.url")
+        in_settings = has_setting(settings, "database.default.url")
         if target is None and not in_settings and "default" not in others:
             if "sqlalchemy" not in app.extensions:
                 raise DeclarationError(

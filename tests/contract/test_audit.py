@@ -39,7 +39,10 @@ def told(app: App, **wanted: Any) -> list[tuple[str, dict[str, Any], int, str | 
 def test_each_action_is_one_row_with_its_target(app: App, table: JobTable) -> None:  # contract: O6
     [first, second] = table.dead(2)
     blocked = table.dead(
-        1, state="blocked", error_category="unknown_job", fingerprint=app.declared_jobs["a"]._parameters.fingerprint
+        1,
+        state="blocked",
+        error_category="unknown_job",
+        fingerprint=app.declared_jobs["a"]._definition.parameters.fingerprint,
     )
     before = table.now()
     app.jobs.replay(first, by="Zoë")
@@ -77,7 +80,7 @@ def test_an_action_over_many_transactions_is_one_row(app: App, table: JobTable) 
 )
 def test_an_interrupted_action_audits_its_completed_part(app: App, table: JobTable, what: str, state: str) -> None:
     # contract: O2, O3, O4, O6: what is many is done in bounded transactions
-    known = {"fingerprint": app.declared_jobs["a"]._parameters.fingerprint, "error_category": "unknown_job"}
+    known = {"fingerprint": app.declared_jobs["a"]._definition.parameters.fingerprint, "error_category": "unknown_job"}
     ids = table.dead(450, state=state, **(known if state == "blocked" else {}))
     writes: list[str] = []
 

@@ -168,7 +168,7 @@ def test_a_stored_timeout_that_outlasts_the_lease_is_an_invalid_policy(engine: s
 
 def test_old_names_and_inputs_still_run(post: Post) -> None:
     # contract: J4, J10
-    old_fingerprint = post.post._fingerprints[1]
+    old_fingerprint = post.post._definition.fingerprints[1]
     by_alias, by_old_input, both = post.enqueue(), post.enqueue(), post.enqueue()
     post.spoil(by_alias, job="mail")
     post.spoil(by_old_input, fingerprint=old_fingerprint, payload='{"input":{"address": "b"}}')
@@ -179,7 +179,7 @@ def test_old_names_and_inputs_still_run(post: Post) -> None:
 
 def test_an_upgrade_error_fails_the_attempt_and_the_worker_continues(post: Post) -> None:
     # contract: R4
-    old_fingerprint = post.post._fingerprints[1]
+    old_fingerprint = post.post._definition.fingerprints[1]
     exits, corrupt, behind = post.enqueue(), post.enqueue(), post.enqueue()
     post.spoil(exits, fingerprint=old_fingerprint, payload='{"input":{"address": "exit"}}')
     post.spoil(corrupt, fingerprint=old_fingerprint, payload='{"input":{"to": "new shape"}}')

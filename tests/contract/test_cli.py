@@ -410,7 +410,7 @@ def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Pa
             .values(state="dead", finished_at=schema.job.c.run_at, attempt=3)
         )
     store.run(
-        known_jobs.announce, {JobVersion("news.publish", publish._parameters.fingerprint)}
+        known_jobs.announce, {JobVersion("news.publish", publish._definition.parameters.fingerprint)}
     )  # by a worker just now
     before.close()
 

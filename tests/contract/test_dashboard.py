@@ -71,7 +71,7 @@ def nothing() -> None: ...
 
 def letters(shop: App, table: JobTable, number: int = 1, **columns: Any) -> list[int]:
     """Dead records of a job that the shop knows."""
-    fingerprint = shop.declared_jobs["post"]._parameters.fingerprint
+    fingerprint = shop.declared_jobs["post"]._definition.parameters.fingerprint
     error = {"error_class": "mail.Refused", "job": "post", "fingerprint": fingerprint, "payload": '"hello"'}
     return table.dead(number, **{**error, "attempt": 3, "max_attempts": 3, **columns})
 

@@ -52,7 +52,7 @@ class Case:
         """A record as it may stand in the table."""
         row = {
             "job": "charge",
-            "fingerprint": self.charge._parameters.fingerprint,
+            "fingerprint": self.charge._definition.parameters.fingerprint,
             "payload": "{}",
             "queue": "default",
             "priority": 100,

@@ -282,7 +282,7 @@ def test_special_characters_round_trip(app: App, send: Any) -> None:
     for text in ["a\x00b", "\u2028", "\U0001f600", "%s %(x)s :name {x} \\", "'\"`", "\r\n\t\x1f", "e\u0301"]:
         for answer in (send.enqueue(Text(text)), *send.enqueue_many([Text(text)] * 2)):
             stored = app.databases["default"].run(records.payload, answer.id)
-            assert send._parameters.decode(stored)["input"] == Text(text)
+            assert send._definition.parameters.decode(stored)["input"] == Text(text)
 
 
 def test_an_enqueue_without_tables_raises_and_creates_none(app_factory: AppFactory, engine: sa.Engine) -> None:

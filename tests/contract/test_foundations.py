@@ -55,7 +55,7 @@ def test_ids_of_two_models_have_different_fingerprints() -> None:
     def plain(which: int) -> None: ...
 
     jobs = JobGroup()
-    assert len({jobs.job(each)._fingerprints for each in (of_article, of_author, plain)}) == 3
+    assert len({jobs.job(each)._definition.fingerprints for each in (of_article, of_author, plain)}) == 3
 
 
 @pytest.mark.foundation("A job is pending, running, succeeded, dead or blocked")

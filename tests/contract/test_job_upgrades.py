@@ -141,9 +141,12 @@ def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[...
 def test_accepted_fingerprints_are_announced_for_each_name(version: Callable[..., Version]) -> None:
     # contract: J10, S7, J4
     third = version(V3, name="print.new", aliases=("print", "press"), accepts=[taking(V1, from_1), taking(V2, to_3)])
-    fingerprints = set(third.job._fingerprints)
+    fingerprints = set(third.job._definition.fingerprints)
     assert len(fingerprints) == 3
-    assert fingerprints > {version(V1).job._parameters.fingerprint, version(V2).job._parameters.fingerprint}
+    assert fingerprints > {
+        version(V1).job._definition.parameters.fingerprint,
+        version(V2).job._definition.parameters.fingerprint,
+    }
     with third.app.worker_thread():
         wait_until(lambda: announced(third.app))
     assert announced(third.app) == {(name, f) for name in ("print.new", "print", "press") for f in fingerprints}
@@ -223,7 +226,7 @@ def test_pending_jobs_get_the_default_of_a_new_field(version: Callable[..., Vers
         new.ends(there)
         late = old.job.enqueue(Order1([], None))  # a process of the old version still enqueues
         new.ends(late)
-        assert ("print", old.job._parameters.fingerprint) in announced(new.app)
+        assert ("print", old.job._definition.parameters.fingerprint) in announced(new.app)
     assert new.got == [
         (there.id, Order2([InsuredParcel(1)], InsuredParcel(2))),
         (late.id, Order2([], None)),
@@ -528,11 +531,11 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
     # contract: J8, S7
     own, remote = version(V1, unknown_ms=0), version(V2, name="media.render", unknown_ms=0)
     declared = own.jobs.declare("media.render", signature=remote.job.handler, max_attempts=3, timeout=5)
-    assert declared._parameters.fingerprint == remote.job._parameters.fingerprint
+    assert declared._definition.parameters.fingerprint == remote.job._definition.parameters.fingerprint
     theirs = declared.using(priority=0).enqueue(V2("a"))
     with own.app.worker_thread():
         own.ends(own.job.enqueue(V1("behind")))
-        wait_until(lambda: ("media.render", declared._parameters.fingerprint) in announced(own.app))
+        wait_until(lambda: ("media.render", declared._definition.parameters.fingerprint) in announced(own.app))
         own.ends(own.job.enqueue(V1("behind again")))
         assert own.state(theirs) == (State.PENDING, 0, None)  # neither taken nor blocked: it is known
     with remote.app.worker_thread():

@@ -82,7 +82,7 @@ def test_jobs_known_to_another_version_are_left_alone(
     old = app_factory(post(), settings=settings(database_url, unknown_ms=60_000))
     new_jobs = post(LongLetter)
     new = app_factory(new_jobs, settings=settings(database_url))
-    roster_pairs = {JobVersion("post", new_jobs.jobs[0]._parameters.fingerprint)}
+    roster_pairs = {JobVersion("post", new_jobs.jobs[0]._definition.parameters.fingerprint)}
     new.databases["default"].run(announce, roster_pairs)
     theirs = new_jobs.jobs[0].enqueue(LongLetter("a", "b"))
     with old.worker_thread():

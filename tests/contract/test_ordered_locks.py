@@ -509,7 +509,8 @@ def test_status_and_explain_tell_a_turn_from_a_backlog(e: Events) -> None:  # co
     def problems() -> list[tuple[str, bool]]:
         e.t.advance(hours=1)
         store.run(
-            announce, {JobVersion(job.name, job._parameters.fingerprint) for job in e.t.app.declared_jobs.values()}
+            announce,
+            {JobVersion(job.name, job._definition.parameters.fingerprint) for job in e.t.app.declared_jobs.values()},
         )
         store.run(write_alive, "other:1", "0.1.0", {"default": 1})
         return [(each.kind, each.needs_attention) for each in e.t.app.status().problems]

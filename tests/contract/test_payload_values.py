@@ -381,7 +381,7 @@ def test_a_server_that_takes_only_small_statements(
         conn.exec_driver_sql("SET GLOBAL max_allowed_packet = DEFAULT")
     admin.dispose()
     store = app.databases["default"]
-    stored = [take._parameters.decode(store.run(records.payload, each.id))["input"] for each in made]
+    stored = [take._definition.parameters.decode(store.run(records.payload, each.id))["input"] for each in made]
     assert stored == [small] * 6 + [Texts(f"{n}" + "'" * 50_000) for n in range(5)]
     assert sum(count.count for count in app.jobs.counts()) == 11
 

@@ -290,7 +290,7 @@ async def test_schedules_of_another_program_are_suspended_only_when_it_has_no_wo
     other = schedulers.scheduler(shop.db, new_app())
     await shop.step(5, other)
     shop.case.advance(60)
-    shop.db.run(announce, [JobVersion("digest", shop.digest._parameters.fingerprint)])
+    shop.db.run(announce, [JobVersion("digest", shop.digest._definition.parameters.fingerprint)])
     shop.db.run(heartbeats.write, "shop", shop.app._schedules.in_database("default"))
     await shop.step(0, other)
     assert [row.problem for row in schedulers.rows(shop.db).values()] == ["", ""]

@@ -135,7 +135,7 @@ def test_a_record_is_due_at_its_minute_and_has_the_jobs_policy(office: Office) -
     [row] = office.rows()
     assert (row.job, row.queue, row.priority, row.max_attempts, row.timeout_ms) == ("tick", "cron", 7, 9, 2_500)
     assert (row.run_at, row.created_at, row.state, row.key) == (at("01 12:30"), office.case.now, "pending", None)
-    assert (row.fingerprint, row.payload) == (tick._parameters.fingerprint, "{}")
+    assert (row.fingerprint, row.payload) == (tick._definition.parameters.fingerprint, "{}")
     with office.engine.connect() as connection:
         by_hand = connection.exec_driver_sql("SELECT run_at FROM rowlock_job").scalar_one()
     if isinstance(by_hand, str):
@@ -537,7 +537,7 @@ def test_a_changed_schedule_is_refused_under_its_earlier_name_too(office: Office
     assert (
         changed.cursor("new").timing_hash
         == changed.cursor("old").timing_hash
-        == changed.jobs.jobs[0]._own_schedule.fingerprint
+        == changed.jobs.jobs[0]._definition.own_schedule.fingerprint
     )
 
 
@@ -601,7 +601,7 @@ def test_accept_and_forget_join_the_callers_transaction(office: Office) -> None:
         changed.case.schedules.accept("tick", connection=session)
         changed.case.schedules.forget("gone", connection=session)
     assert set(office.cursors()) == {"tick"}
-    assert office.cursor().timing_hash == changed.jobs.jobs[0]._own_schedule.fingerprint
+    assert office.cursor().timing_hash == changed.jobs.jobs[0]._definition.own_schedule.fingerprint
 
 
 def test_invalid_operations_are_refused(office: Office) -> None:

@@ -277,7 +277,7 @@ def test_the_schema_survives_rollbacks_and_costs_no_statement_per_enqueue(make_a
         enqueue(4)
         assert sent == []
         conn.commit()
-        assert stored(engine) == [job._parameters.fingerprint]
+        assert stored(engine) == [job._definition.parameters.fingerprint]
         enqueue(5)
         conn.commit()
         sent.clear()
@@ -292,7 +292,7 @@ def test_first_enqueues_do_not_wait_for_each_other(make_app: Any, engine: sa.Eng
     [one], [other] = Version(make_app, "a").jobs, Version(make_app, "a").jobs
     with engine.connect() as first, engine.connect() as second:
         one.using(first).enqueue(1)
-        assert stored(engine) == [one._parameters.fingerprint]
+        assert stored(engine) == [one._definition.parameters.fingerprint]
         assert other.using(second).enqueue(2).created
 
 

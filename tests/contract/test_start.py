@@ -18,6 +18,7 @@ import sqlalchemy as sa
 
 from rowlock import App, JobGroup, Lease, QueueTable
 from rowlock.errors import DatabaseUnavailable, SettingsError, StartRefused
+from rowlock.model.settings.settings import source_file
 from rowlock.store import migrations
 from rowlock.testing import TestApp
 from rowlock.worker.process import startup
@@ -180,7 +181,7 @@ def test_a_directory_without_permission(tmp_path: Path, closed: str) -> None:
     try:
         os.seteuid(user or 65_534)  # permissions don't apply to root
         if closed == ".":
-            assert App().settings._source_file is None
+            assert source_file(App().settings) is None
         else:
             with pytest.raises(SettingsError, match=r"config/setting\.json can't be read: Permission denied"):
                 App()

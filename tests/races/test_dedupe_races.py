@@ -40,7 +40,9 @@ class Passing:
         self.made: dict[str, int] = {}
         self.left = times
         # Otherwise the first enqueue stores the schema, and holds SQLite's write lock before the race begins.
-        app.databases["default"].run(payload_schemas.save, {charge._parameters.fingerprint: charge._parameters.schema})
+        app.databases["default"].run(
+            payload_schemas.save, {charge._definition.parameters.fingerprint: charge._definition.parameters.schema}
+        )
         hooks = type(app.databases["default"].dialect.enqueue)
         look = hooks.find_recent
 
@@ -64,7 +66,7 @@ class Passing:
     def row(charge: Any, key: str, now: Any) -> dict[str, Any]:
         return {
             "job": "charge",
-            "fingerprint": charge._parameters.fingerprint,
+            "fingerprint": charge._definition.parameters.fingerprint,
             "payload": "{}",
             "queue": "default",
             "priority": 100,

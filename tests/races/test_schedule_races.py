@@ -40,7 +40,7 @@ def job(cron: str | None = "* * * * *", name: str = "tick", **options: Any) -> A
 
 def begun(table: JobTable, tick: Any) -> None:
     """A cursor, and three minutes that are due."""
-    register(table.db, tick._app())
+    register(table.db, tick._definition.app())
     table.clock.move(minutes=3)
 
 
@@ -132,9 +132,9 @@ def test_concurrent_registrations_create_one_cursor(table: JobTable) -> None:
     # contract: T4
     tick = job()
     other = table.another()
-    register(table.db, tick._app())
+    register(table.db, tick._definition.app())
     table.clock.move(minutes=5)
-    change(other, changes.create, tick._app()._schedules.get("tick"))
+    change(other, changes.create, tick._definition.app()._schedules.get("tick"))
     assert rows(table.db)["tick"].cursor_at == NOON
 
 
@@ -145,7 +145,7 @@ def test_a_change_waits_for_a_running_pass_and_retires_the_old_expression(table:
     other = table.another()
     first = Pass(table, old)
     future = first.run_until_locked()
-    accepting = in_background(lambda: change(other, changes.accept, new._app()._schedules.get("tick"), None))
+    accepting = in_background(lambda: change(other, changes.accept, new._definition.app()._schedules.get("tick"), None))
     if database.dialect != "sqlite":
         wait_for_waiters(database)
     first.commit()
@@ -164,7 +164,7 @@ def test_the_cursors_of_name_and_alias_are_locked_together(table: JobTable) -> N
     # contract: J4, T5: a program of the earlier name is in the middle of a pass
     old, new = job(name="old"), job(name="new", aliases=("old",))
     begun(table, old)
-    register(table.db, new._app())
+    register(table.db, new._definition.app())
     first = Pass(table, old)
     future = first.run_until_locked()
     assert dispatch(table.db, new) is None
@@ -184,7 +184,7 @@ def test_overlap_sees_the_last_run_under_an_alias(table: JobTable, alias: str, n
     # contract: J4, T6
     old, new = job(name=alias, overlap="skip"), job(name=name, aliases=(alias,), overlap="skip")
     begun(table, old)
-    register(table.db, new._app())
+    register(table.db, new._definition.app())
     dispatch(table.db, old)
     dispatch(table.db, new)
     table.clock.move(minutes=1)

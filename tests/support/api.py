@@ -245,7 +245,7 @@ def _defaults() -> Iterator[str]:
         ("schedule", schedule, types.ScheduleOptions.__annotations__),
     ):
         yield from (f"{label}: {name} = {getattr(value, name)!r}" for name in sorted(options))
-    yield f"job: lock = {job._lock_template!r}"
+    yield f"job: lock = {job._definition.lock_template!r}"
     yield f"Django: MAX_ATTEMPTS = {config.DEFAULT_MAX_ATTEMPTS}"
     yield f"Django: TIMEOUT = {config.DEFAULT_TIMEOUT_S}"
 

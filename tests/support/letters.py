@@ -26,8 +26,8 @@ def declared(jobs: JobGroup, deliver: Callable[[], object] = lambda: None) -> An
     return post
 
 
-FINGERPRINT = declared(JobGroup())._parameters.fingerprint
-NO_ARGUMENTS = JobGroup().declare("ping", max_attempts=1, timeout=1)._parameters.fingerprint
+FINGERPRINT = declared(JobGroup())._definition.parameters.fingerprint
+NO_ARGUMENTS = JobGroup().declare("ping", max_attempts=1, timeout=1)._definition.parameters.fingerprint
 
 
 def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:

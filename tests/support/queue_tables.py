@@ -320,7 +320,7 @@ class Hand:
             max_attempts=record.max_attempts,
             backoff=Backoff(1, 300),
             jitter=0,
-            gives_up=subscription._gives_up,
+            gives_up=subscription._definition.gives_up,
             on_decode_error=subscription.on_decode_error,
         )
 

@@ -72,7 +72,7 @@ class Pass(NamedTuple):
 
 def dispatch(db: Database, job: Any, before_insert: Callable[[], None] = lambda: None) -> Pass | None:
     """Run one transaction of the scheduler for one job. Return None if it moved no cursor."""
-    dispatcher = Dispatcher(Resolver(job._app(), db), [job], lambda call: before_insert() or call._request)
+    dispatcher = Dispatcher(Resolver(job._definition.app(), db), [job], lambda call: before_insert() or call._request)
     result = db.run(dispatcher.dispatch)
     ids = [each.id for _, enqueued in result.jobs.values() for each in enqueued]
     return Pass(ids, sum(result.missed.values()), sum(result.overlapped.values())) if result.advanced else None

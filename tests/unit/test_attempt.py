@@ -326,7 +326,7 @@ async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
     async def takes(input: Input) -> None: ...
 
     harness = SlotsHarness(jobs)
-    settlement = await harness.run(takes, '{"input":{"text":"x"}}', fingerprint=takes._fingerprints[1])
+    settlement = await harness.run(takes, '{"input":{"text":"x"}}', fingerprint=takes._definition.fingerprints[1])
     assert (settlement.category, settlement.error_class) == (ErrorCategory.FAILED, "SystemExit")
 
 

@@ -10,6 +10,7 @@ import pytest
 from msgspec.inspect import IntType
 
 from rowlock import Settings
+from rowlock.model.settings.settings import setting_bounds
 from rowlock.types import EnqueueOptions, JobOptions
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference/settings.md"
@@ -44,9 +45,7 @@ def test_the_table_of_settings_is_complete() -> None:
     assert set(rows()) == declared()
 
 
-@pytest.mark.parametrize(
-    ("path", "bound"), [item for item in Settings._bounds().items() if isinstance(item[1], IntType)]
-)
+@pytest.mark.parametrize(("path", "bound"), [item for item in setting_bounds().items() if isinstance(item[1], IntType)])
 def test_a_bound_on_the_page_is_that_of_the_code(path: str, bound: IntType) -> None:
     # contract: M2
     assert f"{bound.ge:,}..{bound.le:,}" in rows()[path]

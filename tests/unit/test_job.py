@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import sys
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from types import ModuleType
 from typing import Annotated, Any, Never, NoReturn, Optional, TypedDict
+from unittest import mock
 
 import pytest
 
@@ -38,6 +40,7 @@ from rowlock.errors import (
     NotIncluded,
 )
 from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.settings.settings import Settings
 from support.signatures import taking
 
 
@@ -62,7 +65,7 @@ POLICY: dict[str, Any] = {"max_attempts": 5, "timeout": 30}
 class Host:
     """An application that only notes what it is asked to write."""
 
-    _payload_max = 1000
+    settings = Settings.load({"job": {"payload_max": 1000}})
 
     def __init__(self) -> None:
         self.jobs: list[Job[Any, Any]] = []
@@ -142,7 +145,7 @@ def test_every_option_is_kept(jobs: JobGroup) -> None:
     )
     def job() -> None: ...
 
-    assert (job._names, job.database, job.queue, job.priority) == (("a", "b", "c"), "other", "q", 0)
+    assert (job._definition.names, job.database, job.queue, job.priority) == (("a", "b", "c"), "other", "q", 0)
     assert (job.backoff, job.lease, job.overrun) == (backoff, timedelta(hours=2), timedelta(milliseconds=1))
     assert job.dedupe_for == timedelta(days=3_650)
 
@@ -346,9 +349,14 @@ def test_jobs_in_main_get_their_importable_name(module: dict[str, Any], name: st
 def test_a_handler_takes_nothing_an_input_a_context_or_both(kind: str, text: str, arguments: tuple[str, ...]) -> None:
     # contract: J3
     job = declared(text.replace("def handler", f"{kind}def handler"))
-    assert job._parameters.call(lambda *args: args, dict.fromkeys(job._parameters.names, "input"), "ctx") == arguments
-    assert (job._parameters.context is not None) == ("ctx" in arguments)
-    assert job._is_async == bool(kind)
+    assert (
+        job._definition.parameters.call(
+            lambda *args: args, dict.fromkeys(job._definition.parameters.names, "input"), "ctx"
+        )
+        == arguments
+    )
+    assert (job._definition.parameters.context is not None) == ("ctx" in arguments)
+    assert job._definition.is_async == bool(kind)
 
 
 def test_the_input_may_be_a_single_value(jobs: JobGroup, host: Host) -> None:
@@ -379,9 +387,12 @@ def test_the_input_may_be_a_single_value(jobs: JobGroup, host: Host) -> None:
         '{"pairs":[["a","1.50"]]}',
         '{"pairs":null}',
     ]
-    assert send_invoice._decode(send_invoice._fingerprints[0], b'{"order":7}') == {"order": 7}
-    assert jobs.declare("remote", signature=send_invoice.handler, **POLICY)._fingerprints == send_invoice._fingerprints
-    assert len({job._fingerprints for job in (send_invoice, by_id, by_customer)}) == 3, (
+    assert send_invoice._definition.decode(send_invoice._definition.fingerprints[0], b'{"order":7}') == {"order": 7}
+    assert (
+        jobs.declare("remote", signature=send_invoice.handler, **POLICY)._definition.fingerprints
+        == send_invoice._definition.fingerprints
+    )
+    assert len({job._definition.fingerprints for job in (send_invoice, by_id, by_customer)}) == 3, (
         "ids of two models are two types"
     )
     with pytest.raises(EncodeError, match="parameter order: needs an int, not a value of type str"):
@@ -405,9 +416,9 @@ def test_an_earlier_input_may_become_a_single_value(jobs: JobGroup) -> None:
     # contract: J10 J3
     upgrades = [taking(OldPublish, lambda old: old.article), taking(str, lambda old: old)]
     job = jobs.declare("news.publish", signature=taking(int), **POLICY, accepts=upgrades)
-    assert job._decode(job._fingerprints[1], b'{"input":{"article":1}}') == {"input": 1}
+    assert job._definition.decode(job._definition.fingerprints[1], b'{"input":{"article":1}}') == {"input": 1}
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs an int, not a value of type s"):
-        job._decode(job._fingerprints[2], b'{"input":"1"}')
+        job._definition.decode(job._definition.fingerprints[2], b'{"input":"1"}')
 
 
 def test_types_may_be_local_to_a_function(jobs: JobGroup) -> None:
@@ -423,7 +434,7 @@ def test_types_may_be_local_to_a_function(jobs: JobGroup) -> None:
     @jobs.job(**POLICY)
     def job(input: Local, ctx: Context) -> Retry | None: ...
 
-    assert job._template_fields == ("input", "inner")
+    assert job._definition.parameters.template_fields == ("input", "inner")
 
 
 def test_types_may_come_from_the_handlers_closure() -> None:
@@ -438,7 +449,7 @@ def test_types_may_come_from_the_handlers_closure() -> None:
 
         return handler
 
-    assert JobGroup().job(**POLICY)(make())._parameters.names
+    assert JobGroup().job(**POLICY)(make())._definition.parameters.names
 
 
 @pytest.mark.parametrize(
@@ -471,7 +482,7 @@ def test_any_other_return_annotation_is_accepted(annotation: Any) -> None:
     def handler() -> None: ...
 
     handler.__annotations__["return"] = annotation
-    assert JobGroup().job(**POLICY)(handler)._kept_result is None
+    assert JobGroup().job(**POLICY)(handler)._definition.kept_result is None
 
 
 @pytest.mark.parametrize(
@@ -551,7 +562,11 @@ def test_a_decorated_handler_is_read_through_its_wrapper(jobs: JobGroup) -> None
     @traced
     def job(ctx: Context, input: Publish) -> None: ...
 
-    assert (job._caller(100)({"input": 1}, 2), bool(job._parameters.context), job._is_async) == (None, True, False)
+    assert (
+        job._definition.caller(job.handler, 100)({"input": 1}, 2),
+        bool(job._definition.parameters.context),
+        job._definition.is_async,
+    ) == (None, True, False)
 
     async def later(input: Publish) -> None: ...
 
@@ -608,13 +623,13 @@ def test_a_job_shows_its_name_and_place_and_is_equal_to_itself_only(publish: Job
 def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: JobGroup, publish: Job[Publish, Any]) -> None:
     # contract: J8
     remote = jobs.declare("media.render", signature=publish.handler, **POLICY)
-    assert remote._fingerprints == publish._fingerprints
-    assert not remote._has_handler
+    assert remote._definition.fingerprints == publish._definition.fingerprints
+    assert not remote._definition.has_handler
     with pytest.raises(DeclarationError, match=r"'media.render' \(.*test_job.py:\d+\) is declared without a handler"):
         _ = remote.handler
     with pytest.raises(DeclarationError, match=r"job 'media.render' \(.*test_job.py:\d+\): max_attempts is 0"):
         jobs.declare("media.render", signature=taking(Publish), max_attempts=0, timeout=1)
-    assert not jobs.declare("media.clock", **POLICY)._parameters.names
+    assert not jobs.declare("media.clock", **POLICY)._definition.parameters.names
 
 
 # --- groups (J11) --------------------------------------------------------------------------------------------
@@ -672,14 +687,14 @@ def accepting(upgrade: Any) -> Job[Any, Any]:
 def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None:
     # contract: J10
     job = accepting(lambda old: Publish(old.article, "old"))
-    present, earlier = job._fingerprints
-    assert [job._knows(each, {}) for each in (present, earlier, "0" * 64)] == [True, True, False]
-    assert job._decode(earlier, b'{"input":{"article":1}}') == {"input": Publish(1, "old")}
-    assert job._decode(present, '{"input":{"article":1,"channel":"new"}}') == {"input": Publish(1, "new")}
+    present, earlier = job._definition.fingerprints
+    assert [job._definition.knows(each, {}) for each in (present, earlier, "0" * 64)] == [True, True, False]
+    assert job._definition.decode(earlier, b'{"input":{"article":1}}') == {"input": Publish(1, "old")}
+    assert job._definition.decode(present, '{"input":{"article":1,"channel":"new"}}') == {"input": Publish(1, "new")}
     with pytest.raises(CorruptPayload):
-        job._decode(earlier, b'{"input":{"article":1,"channel":"web"}}')
+        job._definition.decode(earlier, b'{"input":{"article":1,"channel":"web"}}')
     with pytest.raises(LookupError):
-        job._decode("0" * 64, b"{}")
+        job._definition.decode("0" * 64, b"{}")
 
 
 def test_a_job_may_once_have_had_no_input() -> None:
@@ -688,7 +703,7 @@ def test_a_job_may_once_have_had_no_input() -> None:
         return Publish(0)
 
     job = JobGroup().declare("news.publish", signature=taking(Publish), **POLICY, accepts=[nothing])
-    assert job._decode(job._fingerprints[1], b"{}") == {"input": Publish(0)}
+    assert job._definition.decode(job._definition.fingerprints[1], b"{}") == {"input": Publish(0)}
 
 
 def test_a_failing_upgrade_passes_its_error_on() -> None:
@@ -698,14 +713,14 @@ def test_a_failing_upgrade_passes_its_error_on() -> None:
 
     job = accepting(upgrade)
     with pytest.raises(ZeroDivisionError):
-        job._decode(job._fingerprints[1], b'{"input":{"article":1}}')
+        job._definition.decode(job._definition.fingerprints[1], b'{"input":{"article":1}}')
 
 
 def test_an_upgrade_to_a_wrong_type_is_an_error() -> None:
     # contract: J10
     job = accepting(lambda old: old)
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs a Publish, not .* OldPublish"):
-        job._decode(job._fingerprints[1], b'{"input":{"article":1}}')
+        job._definition.decode(job._definition.fingerprints[1], b'{"input":{"article":1}}')
 
 
 @dataclass
@@ -745,12 +760,21 @@ def test_a_plain_enqueue_takes_the_jobs_own_policy(publish: Job[Publish, Any], h
     (request,) = host.written
     assert request == EnqueueRequest(
         payload='{"input":{"article":1,"channel":"web"}}',
-        fingerprint=publish._parameters.fingerprint,
+        fingerprint=publish._definition.parameters.fingerprint,
         queue="news",
         priority=7,
         max_attempts=5,
         timeout_ms=30_000,
     )
+
+
+def test_a_patched_option_applies_only_during_the_patch(publish: Job[Publish, Any], host: Host) -> None:
+    for job in (publish, publish.using(key="k"), copy.copy(publish)):
+        job.enqueue(Publish(1))
+        with mock.patch.object(publish, "queue", "patched"):
+            job.enqueue(Publish(1))
+        job.enqueue(Publish(1))
+    assert [request.queue for request in host.written] == ["news", "patched", "news"] * 3
 
 
 def test_every_option_reaches_the_record(publish: Job[Publish, Any], host: Host) -> None:

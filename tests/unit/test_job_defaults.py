@@ -9,6 +9,7 @@ import pytest
 
 from rowlock import App, Backoff, JobGroup, Lease, Retry, Snooze
 from rowlock.errors import DeclarationError
+from rowlock.model.durations import whole_ms
 from rowlock.testing import TestApp
 
 URL = "sqlite:///unused.db"
@@ -23,7 +24,7 @@ def test_the_job_wins_over_its_group_and_that_over_the_application() -> None:
     jobs = [group.job(name="a")(nothing), group.job(name="b", timeout=1, max_attempts=2)(nothing)]
     app = App(URL, max_attempts=5, timeout="30s", include=[group])
     jobs += [app.job(name="c")(nothing), group.declare("d")]
-    assert [(job.max_attempts, job._timeout_ms) for job in jobs] == [
+    assert [(job.max_attempts, whole_ms(job.timeout)) for job in jobs] == [
         (5, 120_000),
         (2, 1_000),
         (5, 30_000),

@@ -77,8 +77,8 @@ def test_every_role_can_be_given_in_each_way() -> None:
     ]
     described.append(QueueTable(Mail, **{**by_name, "payload": "text"}, claim=Lease(60)))
     for each in described:
-        assert {role: column.name for role, column in each._roles.items()} == names
-        assert all(column is c[column.key] for column in each._roles.values())
+        assert {role: column.name for role, column in each._definition.roles.items()} == names
+        assert all(column is c[column.key] for column in each._definition.roles.values())
 
 
 def test_a_queue_table_has_a_readable_repr() -> None:
@@ -86,12 +86,12 @@ def test_a_queue_table_has_a_readable_repr() -> None:
     mail = QueueTable(Mail, id="id")
     assert (mail.table, mail.model, mail.name, mail.attempt_from) == (Mail.__table__, Mail, "mail", 1)
     assert mail.claim == RowLock()
-    assert list(mail._roles) == ["id"]
-    assert mail._key_columns == ()
+    assert list(mail._definition.roles) == ["id"]
+    assert mail._definition.key_columns == ()
     assert (mail._site.module, mail._site.file) == (__name__, __file__)
     assert repr(mail).startswith("<QueueTable 'mail' (test_queue_table.py:")
     with pytest.raises(TypeError):
-        mail._roles["group"] = mail._roles["id"]  # type: ignore[index]
+        mail._definition.roles["group"] = mail._definition.roles["id"]  # type: ignore[index]
 
 
 def test_a_table_with_a_schema_is_named_with_it() -> None:
@@ -104,8 +104,8 @@ def test_a_table_with_a_schema_is_named_with_it() -> None:
 def test_a_key_names_columns_that_may_play_roles_too() -> None:
     # contract: C6 Q1
     mail = QueueTable(Mail, id="id", group="kind", claim=AdvisoryLock("{text}-{kind}-{account}-{kind}"))
-    assert [column.name for column in mail._key_columns] == ["body", "kind", "account"]
-    assert QueueTable(Mail, id="id", claim=AdvisoryLock("one"))._key_columns == ()
+    assert [column.name for column in mail._definition.key_columns] == ["body", "kind", "account"]
+    assert QueueTable(Mail, id="id", claim=AdvisoryLock("one"))._definition.key_columns == ()
 
 
 def test_a_model_may_name_classes_that_are_not_there_yet() -> None:
@@ -122,7 +122,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet() -> None:
         owner: Mapped[Any] = relationship("Owner")
 
     described = QueueTable(Job, id="id", group=Job.owner_id)
-    assert described._roles["group"].name == "owner_id"
+    assert described._definition.roles["group"].name == "owner_id"
     for relation in "owner", Job.owner:
         with pytest.raises(DeclarationError, match=r"group: .*column"):
             QueueTable(Job, id="id", group=relation)
@@ -144,7 +144,7 @@ class Epoch(TypeDecorator[datetime]):
 def test_custom_column_types_are_trusted() -> None:
     # contract: Q1
     work = table(Column("id", Integer, primary_key=True), Column("at", Epoch), Column("n", Epoch))
-    assert set(QueueTable(work, id="id", run_at="at", attempt="n")._roles) == {"id", "run_at", "attempt"}
+    assert set(QueueTable(work, id="id", run_at="at", attempt="n")._definition.roles) == {"id", "run_at", "attempt"}
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_custom_column_types_are_trusted() -> None:
 )
 def test_an_id_column_must_be_unique_in_the_declared_table(columns: list[Any]) -> None:
     # contract: Q1
-    assert QueueTable(table(*columns), id="id")._roles["id"].name == "id"
+    assert QueueTable(table(*columns), id="id")._definition.roles["id"].name == "id"
 
 
 # --- refusing ------------------------------------------------------------------------------------------------

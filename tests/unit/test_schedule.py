@@ -27,18 +27,18 @@ def declared(**options: Any) -> Any:
 def test_a_schedule_with_its_defaults() -> None:
     # contract: T3, T6
     job = declared(schedule="0 9 * * 1-5")
-    assert job._own_schedule == Schedule((Cron("0 9 * * 1-5"),), None, timedelta(days=7), "allow")
-    assert declared()._own_schedule is None
-    assert declared(schedule=None, catch_up=None, catch_up_max=None, overlap=None)._own_schedule is None
+    assert job._definition.own_schedule == Schedule((Cron("0 9 * * 1-5"),), None, timedelta(days=7), "allow")
+    assert declared()._definition.own_schedule is None
+    assert declared(schedule=None, catch_up=None, catch_up_max=None, overlap=None)._definition.own_schedule is None
 
 
 def test_every_option_of_a_schedule() -> None:
     # contract: T6
     cron = Cron("* * * * *")
     job = declared(schedule=cron, catch_up="all", catch_up_max=timedelta(days=366), overlap="skip")
-    assert job._own_schedule == Schedule((cron,), "all", timedelta(days=366), "skip")
-    assert declared(schedule="* * * * *", catch_up_max=60)._own_schedule.catch_up_max == MINUTE
-    assert declared(schedule="* * * * *", catch_up="none")._own_schedule.catch_up == "none"
+    assert job._definition.own_schedule == Schedule((cron,), "all", timedelta(days=366), "skip")
+    assert declared(schedule="* * * * *", catch_up_max=60)._definition.own_schedule.catch_up_max == MINUTE
+    assert declared(schedule="* * * * *", catch_up="none")._definition.own_schedule.catch_up == "none"
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from rowlock.errors import RowlockError, SettingsError
 from rowlock.model.backoff import Backoff
 from rowlock.model.masking import masked
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, effective_values, has_setting, workers_for
 
 URL = "postgresql://app:S3CR3T@db/shop"
 
@@ -86,7 +86,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
     file.write_text(json.dumps(TOUR))
     for source in (TOUR, file, str(file)):
         settings = Settings.load(source)
-        assert settings._as_effective() == {
+        assert effective_values(settings) == {
             **TOUR,
             "database": {"default": {**TOUR["database"]["default"], "notify": True}},
             "job": {
@@ -247,25 +247,25 @@ def test_a_port_is_needed_to_serve_health() -> None:
 def test_workers_of_a_queue() -> None:
     # contract: M2
     settings = Settings.load({"job": {"workers": 9, "queues": {"billing": 2}}})
-    assert settings._workers_for("billing") == 2
-    assert settings._workers_for("other") == 9
+    assert workers_for(settings, "billing") == 2
+    assert workers_for(settings, "other") == 9
 
 
 def test_explicit_settings_are_tracked() -> None:
     # contract: M1, M2
     settings = Settings.load(TOUR)
     for path in ("job", "job.queues", "job.queues.billing", "job.workers", "database.default.url", "health.port"):
-        assert settings._has_setting(path)
+        assert has_setting(settings, path)
     for path in ("job.queues.other", "job.overrun_ms", "job.sweep_ms", "database.reports", "nonsense"):
-        assert not settings._has_setting(path)
-    assert not Settings.load()._has_setting("job")
+        assert not has_setting(settings, path)
+    assert not has_setting(Settings.load(), "job")
 
 
 def test_later_changes_of_the_object_do_not_matter() -> None:
     source = {"job": {"queues": {"billing": 2}}}
     settings = Settings.load(source)
     source["job"]["queues"]["billing"] = 0
-    assert settings._workers_for("billing") == 2
+    assert workers_for(settings, "billing") == 2
 
 
 # --- the file --------------------------------------------------------------------------------------------------
@@ -424,7 +424,7 @@ def test_a_url_is_shown_without_its_secrets(url: str, shown: str) -> None:
     # contract: M1, S6
     settings = Settings.load({"database": {"default": {"url": url}}})
     assert masked(url) == shown
-    assert settings._as_effective()["database"]["default"]["url"] == shown
+    assert effective_values(settings)["database"]["default"]["url"] == shown
     for text in (repr(settings), str(settings), repr(settings.database), repr(settings.database["default"].url)):
         assert "S3CR3T" not in text
         assert shown in text
@@ -433,8 +433,8 @@ def test_a_url_is_shown_without_its_secrets(url: str, shown: str) -> None:
 def test_effective_settings_can_be_loaded_again() -> None:
     # contract: M1
     for source in (TOUR, {}, {"job": {"overrun_ms": 5}}, {"database": {"default": {"pooler": "transaction"}}}):
-        effective = Settings.load(source)._as_effective()
-        assert Settings.load(json.loads(json.dumps(effective)))._as_effective() == effective
+        effective = effective_values(Settings.load(source))
+        assert effective_values(Settings.load(json.loads(json.dumps(effective)))) == effective
 
 
 def test_settings_can_be_sent_to_another_process() -> None:

@@ -18,7 +18,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, column_property, ma
 
 from rowlock import Ack, AdvisoryLock, Backoff, Context, Dead, Drop, Job, JobGroup, Lease, QueueTable, Retry
 from rowlock.errors import CorruptPayload, DeclarationError, DirectCall
-from rowlock.features.queue_tables.model.subscription import refuse_twice
+from rowlock.features.queue_tables.model.subscription import refuse_twice, startup_warnings
 from rowlock.types import Subscription
 
 
@@ -82,8 +82,6 @@ ROWS = QueueTable(MailJob, id="id")
 class Host:
     """An application that only notes what it is given."""
 
-    _payload_max = 1000
-
     def __init__(self) -> None:
         self.jobs: list[Job[Any, Any]] = []
         self.subscriptions: list[Subscription[Any]] = []
@@ -130,8 +128,12 @@ def test_defaults_are_those_of_the_contract(jobs: JobGroup) -> None:
     assert (send.workers, send.batch_size, send.max_attempts, send.dead_letter) == (None, None, None, None)
     assert (send.timeout, send.backoff, send.poll, send.overrun) == (timedelta(hours=1), None, None, None)
     assert (send.on_decode_error, send.transactional, send.fifo) == ("retry", False, False)
-    assert (send._is_async, send._signature.wants_context, send._takes_row) == (False, False, False)
-    assert (send._site.module, send._site.file) == (__name__, __file__)
+    assert (send._definition.is_async, send._definition.signature.wants_context, send._definition.takes_row) == (
+        False,
+        False,
+        False,
+    )
+    assert (send._definition.site.module, send._definition.site.file) == (__name__, __file__)
     assert repr(send).startswith("<Subscription 'mail' (test_subscription.py:")
     assert jobs.subscriptions == [send]
     assert jobs.jobs == []
@@ -414,7 +416,7 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
     @jobs.subscribe(GROUPED, group="f", batch_size=2)
     def many_at_once(ctx: Context, input: list[Annotated[Mail, "annotated"]]) -> list[Drop] | Retry | None: ...
 
-    assert [each._signature.arguments("input", "context") for each in jobs.subscriptions] == [
+    assert [each._definition.signature.arguments("input", "context") for each in jobs.subscriptions] == [
         ("input", "context"),
         ("context", "input"),
         ("context",),
@@ -422,10 +424,21 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
         ("input", "context"),
         ("context", "input"),
     ]
-    assert [each._is_async for each in jobs.subscriptions] == [False, True, False, False, True, False]
-    assert [each._signature.wants_context for each in jobs.subscriptions] == [True, True, True, False, True, True]
-    assert many._read_payload('{"to": "ann"}') == many_at_once._read_payload('{"to": "ann"}') == Mail("ann")
-    assert nothing._read_payload('{"to"') is None
+    assert [each._definition.is_async for each in jobs.subscriptions] == [False, True, False, False, True, False]
+    assert [each._definition.signature.wants_context for each in jobs.subscriptions] == [
+        True,
+        True,
+        True,
+        False,
+        True,
+        True,
+    ]
+    assert (
+        many._definition.read_payload('{"to": "ann"}')
+        == many_at_once._definition.read_payload('{"to": "ann"}')
+        == Mail("ann")
+    )
+    assert nothing._definition.read_payload('{"to"') is None
 
 
 def refused(text: str, table: QueueTable = PAYLOAD, **options: Any) -> str:
@@ -497,32 +510,34 @@ def test_a_row_is_an_instance_of_its_own_tables_class() -> None:
 def test_a_payload_is_decoded_strictly() -> None:
     # contract: Q4 Q7 W5
     send = taking(Mail)
-    assert not send._takes_row
-    assert send._read_payload('{"to": "ann"}') == send._read_payload(b'{"to":"ann"}') == Mail("ann")
-    assert taking(Note)._read_payload('{"text": "x"}') == {"text": "x"}
+    assert not send._definition.takes_row
+    assert (
+        send._definition.read_payload('{"to": "ann"}') == send._definition.read_payload(b'{"to":"ann"}') == Mail("ann")
+    )
+    assert taking(Note)._definition.read_payload('{"text": "x"}') == {"text": "x"}
     for corrupt in ('{"to": 1}', '{"to": "ann", "cc": "bob"}', "{", b"\xff", None, 5, json.dumps([])):
         with pytest.raises(CorruptPayload):
-            send._read_payload(corrupt)
+            send._definition.read_payload(corrupt)
 
 
 def test_a_plain_payload_is_what_is_stored() -> None:
     # contract: Q4 Q7
     text, raw = taking(str), taking(bytes)
     assert (
-        text._read_payload("é")
-        == text._read_payload("é".encode())
-        == text._read_payload(memoryview("é".encode()))
+        text._definition.read_payload("é")
+        == text._definition.read_payload("é".encode())
+        == text._definition.read_payload(memoryview("é".encode()))
         == "é"
     )
-    assert raw._read_payload("é") == raw._read_payload("é".encode()) == "é".encode()
-    assert raw._read_payload(b"\xff") == b"\xff"
-    assert type(raw._read_payload(memoryview(b"a"))) is bytes
+    assert raw._definition.read_payload("é") == raw._definition.read_payload("é".encode()) == "é".encode()
+    assert raw._definition.read_payload(b"\xff") == b"\xff"
+    assert type(raw._definition.read_payload(memoryview(b"a"))) is bytes
     for corrupt in b"\xff", "\ud800":
         with pytest.raises(CorruptPayload, match=r"the payload in mail\.body isn't valid UTF-8"):
-            text._read_payload(corrupt)
+            text._definition.read_payload(corrupt)
     for nothing in None, 5:
         with pytest.raises(CorruptPayload, match=r"mail\.body is NULL or a number"):
-            raw._read_payload(nothing)
+            raw._definition.read_payload(nothing)
 
 
 RAW = {"id": 1, "kind": "a", "body": "hello", "extra": {"n": 1}, "sent_at": None, "owner_id": 7}
@@ -532,9 +547,9 @@ RAW = {"id": 1, "kind": "a", "body": "hello", "extra": {"n": 1}, "sent_at": None
 def test_a_row_may_be_a_mapping(annotation: Any) -> None:
     # contract: Q4
     rows = taking(annotation, ROWS)
-    assert rows._takes_row
-    assert rows._read_payload(RAW) == RAW
-    assert rows._read_payload(RAW) is not RAW
+    assert rows._definition.takes_row
+    assert rows._definition.read_payload(RAW) == RAW
+    assert rows._definition.read_payload(RAW) is not RAW
 
 
 @pytest.fixture
@@ -549,7 +564,7 @@ def engine() -> Iterator[sa.Engine]:
 
 def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
     # contract: Q4
-    row = taking(MailJob, ROWS)._read_payload(RAW)
+    row = taking(MailJob, ROWS)._definition.read_payload(RAW)
     state: Any = sa.inspect(row)
     assert state.detached
     assert not state.modified
@@ -562,7 +577,9 @@ def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
         row.extra["n"] = 2  # a type that tracks changes within
         row.text = "new"
     with Session(engine) as session:
-        merged = session.merge(taking(MailJob, ROWS)._read_payload(RAW | {"body": "newer", "extra": {"n": 2}}))
+        merged = session.merge(
+            taking(MailJob, ROWS)._definition.read_payload(RAW | {"body": "newer", "extra": {"n": 2}})
+        )
         assert session.scalars(sa.select(MailJob.text)).all() == ["newer"]
         assert merged.extra == {"n": 2}
 
@@ -586,7 +603,7 @@ def test_a_row_has_the_mapped_class_of_its_table(engine: sa.Engine) -> None:
         goal: Mapped[str]
         __mapper_args__ = {"polymorphic_identity": "trip"}
 
-    read = taking(Task, QueueTable(Task, id="id"))._read_payload
+    read = taking(Task, QueueTable(Task, id="id"))._definition.read_payload
     call = read({"id": 1, "kind": "call", "number": "112"})
     assert type(call) is Call
     assert call.number == "112"
@@ -620,7 +637,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet(jobs: JobGroup) -> None
         __tablename__ = "other"
         id: Mapped[int] = mapped_column(primary_key=True)
 
-    assert work._read_payload({"id": 1, "other_id": 2}).other_id == 2
+    assert work._definition.read_payload({"id": 1, "other_id": 2}).other_id == 2
 
 
 # --- applications (J11, Q3) ----------------------------------------------------------------------------------
@@ -693,9 +710,9 @@ def test_options_that_a_table_cannot_support_warn(
 ) -> None:
     # contract: Q5 J1
     table = QueueTable(MailJob, id="id", payload="body", **roles)
-    startup_warnings = list(taking(Mail, table, **options)._startup_warnings())
-    assert len(startup_warnings) == len(words)
-    assert all(word in doubt and "tried forever" in doubt for word, doubt in zip(words, startup_warnings, strict=True))
+    warnings = list(startup_warnings(taking(Mail, table, **options)))
+    assert len(warnings) == len(words)
+    assert all(word in doubt and "tried forever" in doubt for word, doubt in zip(words, warnings, strict=True))
 
 
 def test_a_parameter_that_no_row_can_fill_is_refused() -> None:  # contract: Q4

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, QueueTable, StopReason
-from rowlock.errors import ArgumentError
+from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.testing import context, fault
 from rowlock.worker.runtime import fault_points
 
@@ -135,3 +135,13 @@ def test_an_unknown_fault_point_is_refused() -> None:
     # contract: X1, Z1
     with pytest.raises(ValueError, match="cursor-advanced"), fault("nowhere", RuntimeError()):
         pass
+
+
+def test_a_job_that_needs_the_applications_defaults_asks_for_its_import(jobs: JobGroup) -> None:
+    @jobs.job
+    def tidy(ctx: Context) -> None: ...
+
+    with pytest.raises(DeclarationError, match="import the application"):
+        context(tidy)
+    App(max_attempts=4, timeout=30, include=[jobs])
+    assert context(tidy).max_attempts == 4

@@ -47,7 +47,9 @@ class Diagnosis:
 
     def __init__(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta, keep: int | None) -> None:
         self._conn, self._db, self._max_wait, self._keep = conn, db, max_wait, keep
-        self._commands = {name: job._command for name, job in app.declared_jobs.items() if job._has_handler}
+        self._commands = {
+            name: job._definition.command for name, job in app.declared_jobs.items() if job._definition.has_handler
+        }
         with db.snapshot(conn):
             self.queues = queues_with(db, app, survey(conn, db, (State.PENDING, State.RUNNING), keep=keep))
             self.failures = failures(conn, db, retrying=any(each.pending.retrying for each in self.queues), keep=keep)

@@ -6,7 +6,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import checked_by
 from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call
+from rowlock.model.job import Call, insert_policy
 from rowlock.store.admin import audit
 from rowlock.store.connections import operation
 from rowlock.store.connections.operation import ENQUEUE, Operation, Step
@@ -25,14 +25,15 @@ def enqueue_by_hand(app: AppView, call: Call, *, by: str | None) -> Enqueued:
     request.check_expiry(job.name, db.clock.host_now())
 
     def write(conn: Connection) -> Enqueued:
-        [enqueued] = insert_jobs(conn, db, job._insert_policy, [request], own=True)
+        [enqueued] = insert_jobs(conn, db, insert_policy(job), [request], own=True)
         # A duplicate changes nothing, unless it is debounced. Then it replaces the arguments of the key's job.
         if enqueued.created or request.debounce_ms is not None:
             audit.note(conn, db, audit.Action.ENQUEUE, detail={"id": enqueued.id, "job": job.name}, by=by)
         return enqueued
 
     def steps() -> Operation[Enqueued]:
-        yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema}, None)
+        parameters = job._definition.parameters
+        yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, None)
         return (yield Step(write))
 
     enqueued = operation.run(db, steps(), what=ENQUEUE)

@@ -135,7 +135,11 @@ class Queues:
 
 def queues_with(db: Database, app: AppView, found: Survey) -> list[QueueInfo]:
     """Return the queues that the program serves, and those that have pauses or counts in the survey."""
-    jobs = {job.queue for job in app.declared_jobs.values() if job.database == db.declared_name and job._has_handler}
+    jobs = {
+        job.queue
+        for job in app.declared_jobs.values()
+        if job.database == db.declared_name and job._definition.has_handler
+    }
     consumed = {each.queue for each in consumed_tables(app)}
     served = jobs | set(app.declared_queues) | (set(app.settings.job.queues) - consumed)
     served.discard(NOTES_QUEUE)

@@ -48,6 +48,7 @@ def check(
 def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> Iterator[Finding]:
     from rowlock.declare.strict import strict_findings
     from rowlock.features.queue_tables.sql import local_defaults
+    from rowlock.model.settings.settings import source_file
     from rowlock.worker.setup.findings import Finding
 
     try:
@@ -74,8 +75,8 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
                 output.note(f"warning: {sentence}")
         counts = {"job": len({job.name for job in app.declared_jobs.values()}), "subscription": len(app.subscriptions)}
         there = [counted(number, what) for what, number in counts.items() if number or what == "job"]
-        if app.settings._source_file is not None:
-            output.note(f"read the settings from {app.settings._source_file}")
+        if source_file(app.settings) is not None:
+            output.note(f"read the settings from {source_file(app.settings)}")
         output.note(f"all is well: {', '.join(there)}, {counted(len(app.databases), 'database')}")
 
 

@@ -80,9 +80,10 @@ def enqueue(
 
     with closing(application_for(app, database)) as loaded_app:
         job, db = job_and_database(loaded_app, name, database)
-        if job._command is not None:
+        command = job._definition.command
+        if command is not None:
             raise CommandError(
-                f"Job {name!r} is a task of `{job._command}`, so its own library has to send it. For Celery, run "
+                f"Job {name!r} is a task of `{command}`, so its own library has to send it. For Celery, run "
                 f"`celery -A … call {name}`."
             )
         call = loaded_app._prepare_by_hand(job, _read_arguments(job, text), options | {"schema": db.tenant})
@@ -100,7 +101,7 @@ def enqueue(
 
 def _read_arguments(job: Job[Any, Any], text: bytes | str) -> dict[str, Any]:
     try:
-        return job._parameters.from_json(text)
+        return job._definition.parameters.from_json(text)
     except ArgumentError as error:
         raise CommandError(f"job {job.name!r}: {with_stop(error)}") from None
 

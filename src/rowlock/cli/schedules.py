@@ -153,7 +153,8 @@ def put(
     with closing(application(app)) as loaded_app:
         target, db = job_and_database(loaded_app, job, database)
         try:
-            encoded = target._parameters.encode(target._parameters.decode(arguments), loaded_app._payload_max)
+            parameters = target._definition.parameters
+            encoded = parameters.encode(parameters.decode(arguments), loaded_app.settings.job.payload_max)
         except CorruptPayload as error:
             raise CommandError(f"job {job!r}: --arguments {error.problem}") from None
         builder = CallBuilder(target, target.using(schema=db.tenant)._call_options)

@@ -26,11 +26,12 @@ def settings(app: Application = None, json: Json = False) -> None:
       rowlock settings newsroom.main:app --json
     """
     from rowlock.model.masking import masked
+    from rowlock.model.settings.settings import effective_values, has_setting, setting_bounds
 
     loaded_app = application(app)
-    effective = loaded_app.settings._as_effective()
+    effective = effective_values(loaded_app.settings)
     for name, db in loaded_app.databases.items():
-        if db.tenant is None and not loaded_app.settings._has_setting(f"database.{name}.url"):  # given in code
+        if db.tenant is None and not has_setting(loaded_app.settings, f"database.{name}.url"):  # given in code
             url = masked(db.url.render_as_string(hide_password=True))
             effective["database"].setdefault(name, {})["url"] = url
     if json:
@@ -39,19 +40,21 @@ def settings(app: Application = None, json: Json = False) -> None:
                 "origin": loaded_app.settings.origin,
                 "settings": effective,
                 "given": sorted(loaded_app.settings._paths),
-                "bounds": {path: _as_json(bound) for path, bound in loaded_app.settings._bounds().items()},
+                "bounds": {path: _as_json(bound) for path, bound in setting_bounds().items()},
             }
         )
         return
     rows = [
         (path, _text(value), _origin(loaded_app, path), bound)
-        for path, value, bound in _all(effective, loaded_app.settings._bounds())
+        for path, value, bound in _all(effective, setting_bounds())
     ]
     output.table(("setting", "value", "from", "bounds"), rows)
 
 
 def _origin(loaded_app: App, path: str) -> str:
-    if loaded_app.settings._has_setting(path):
+    from rowlock.model.settings.settings import has_setting
+
+    if has_setting(loaded_app.settings, path):
         return loaded_app.settings.origin
     return "code" if path.startswith("database.") and path.endswith(".url") else "default"
 

@@ -31,7 +31,8 @@ def findings(app: AppView, site: Site, queues: Collection[str] | None = None) ->
     found += [Finding(site.file, site.line, "pool", message) for message in _of_pools(app, databases, queues)]
     jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # skip aliases
     for job in jobs:
-        found += [Finding(job._site.file, job._site.line, *what) for what in _of_job(app, job, databases)]
+        site = job._definition.site
+        found += [Finding(site.file, site.line, *what) for what in _of_job(app, job, databases)]
     return found + [finding for feature in features_of(app) for finding in feature.check(app)]
 
 
@@ -88,13 +89,13 @@ def _of_queues(app: AppView) -> Iterator[str]:
 
 def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
     """Yield the reasons why a handler could never start. Without this check, its jobs would be retried forever."""
-    if why := job._wrong_limit(app._declared_limits):
+    if why := job._definition.wrong_limit(job.limit, app._declared_limits):
         yield "limit", why
     db = databases.get(job.database)
     if db is None:
-        yield "database", not_configured(job._where, job.database, databases)
+        yield "database", not_configured(job._definition.where, job.database, databases)
         return
-    if job._has_handler:
+    if job._definition.has_handler:
         yield from handler_problems(job, given_lease(job, app.settings), db, strict=is_strict(job, app.settings))
 
 

@@ -44,15 +44,16 @@ class Declarations:
         with self._lock:
             taken = dict(self.jobs)
             for job in jobs:
-                job._inherit(self._defaults)
+                job._definition.inherit(self._defaults)
                 _ = job.max_attempts  # raises if neither the job, its group nor the app sets `max_attempts`
-                check_caps(self.settings, job._where, job.timeout, job.lease, job.overrun)
-                for name in job._names:
+                check_caps(self.settings, job._definition.where, job.timeout, job.lease, job.overrun)
+                for name in job._definition.names:
                     other = taken.setdefault(name, job)
                     if other is not job:
+                        where = job._definition.where
                         raise DeclarationError(
-                            f"{job._where}: the name or alias {shown(name)} is already used by {other.name!r} "
-                            f"({other._site}). {_advice_for_same_name(job, other)}"
+                            f"{where}: the name or alias {shown(name)} is already used by {other.name!r} "
+                            f"({other._definition.site}). {_advice_for_same_name(job, other)}"
                         )
             for job in jobs:
                 self._on_job(job)
@@ -146,7 +147,7 @@ def shadowed_path(module: ModuleType) -> Path | None:
 
 
 def _advice_for_same_name(job: Job[Any, Any], other: Job[Any, Any]) -> str:
-    if str(job._site) != str(other._site):
+    if str(job._definition.site) != str(other._definition.site):
         return "Rename one of them."
     return (
         "That line has run twice. If its module was reloaded, restart the program instead. "

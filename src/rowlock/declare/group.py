@@ -31,7 +31,8 @@ from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.group_registry import register_group, registered_groups
 from rowlock.model.introspection import annotations_of
-from rowlock.model.job import Codecs, Enqueuer, Job, P
+from rowlock.model.job import Enqueuer, Job, P, describe_as
+from rowlock.model.job_definition import Codecs
 from rowlock.model.job_options import (
     AttemptLimits,
     DeclareOptions,
@@ -315,7 +316,7 @@ class JobGroup(JobDecorators):
         rest = {option: value for option, value in options.items() if option not in ("name", "signature", "typed")}
         is_in_import = frame.f_locals is frame.f_globals
         job = self._add_job(where, name, read if is_in_import else read(), rest, names, handler, site)
-        job._describe_as(function, signature)
+        describe_as(job, function, signature)
         return job
 
     def _subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
@@ -372,13 +373,13 @@ class JobGroup(JobDecorators):
 
         job: Job[Any, Any] = Job(self, name, policy, read_codecs, handler=handler, site=site, schedule=schedule)
         try:
-            _ = job._codecs
+            _ = job._definition.codecs
         except DeclarationError as error:
             # The rest of the module, or of a module in an import cycle, may still define the name. `App.load` checks.
             if isinstance(parameters, Parameters) or not isinstance(error.__context__, NameError | AttributeError):
                 raise
-        job._can_be_typed = can_be_typed
-        job._inherit(self._defaults)
+        job._definition.can_be_typed = can_be_typed
+        job._definition.inherit(self._defaults)
         if self.app is not None:
             self.app._adopt([job])
         self._jobs.append(job)

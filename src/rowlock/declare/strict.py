@@ -26,13 +26,14 @@ def strict_findings(app: AppView) -> Iterator[Finding]:
 def refuse_loose_types(app: AppView, job: Job[Any, Any]) -> None:
     """Raise `DeclarationError` if `rowlock check --strict` would report the job."""
     if found := [finding.message for finding in _of_job(app, job)]:
-        raise DeclarationError(f"{job._site}: strict mode refuses {' Also, '.join(found)}")
+        raise DeclarationError(f"{job._definition.site}: strict mode refuses {' Also, '.join(found)}")
 
 
 def _of_job(app: AppView, job: Job[Any, Any]) -> Iterator[Finding]:
-    if not job._can_be_typed:
+    if not job._definition.can_be_typed:
         return
-    for code, path in job._parameters.loosely_typed:
-        yield Finding(job._site.file, job._site.line, code, f"job {job.name!r}: {path} {_ADVICE[code]}")
+    for code, path in job._definition.parameters.loosely_typed:
+        site = job._definition.site
+        yield Finding(site.file, site.line, code, f"job {job.name!r}: {path} {_ADVICE[code]}")
     for feature in features_of(app):
         yield from feature.check_strict(job)

@@ -33,7 +33,7 @@ from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job import Call, Job
 from rowlock.model.log import log
 from rowlock.model.payload.parameters import Arguments
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, with_job_defaults
 from rowlock.store.connections.caller import is_async
 from rowlock.store.connections.registry import Databases
 from rowlock.store.connections.targets import Target
@@ -85,7 +85,7 @@ class DjangoApp(App):
 
     def reconfigure(self) -> None:
         """Apply a changed `TASKS` setting, as after `override_settings`. Jobs of `@app.job` stay."""
-        settings = get_config().settings()._with_job_defaults(self._job_defaults)
+        settings = with_job_defaults(get_config().settings(), self._job_defaults)
         self.config = Config({}, {"incomplete": True})  # if this fails, the next use tries again
         self.close()
         self._parts = replace(self._parts, settings=settings, databases=self._configure(None, None, settings))
@@ -167,8 +167,10 @@ class DjangoApp(App):
     @override
     def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         for job in jobs:
-            if job.transactional and job._is_async:
-                raise DeclarationError(f"{job._where}: Django has no transactions in async code. Use a plain `def`.")
+            if job.transactional and job._definition.is_async:
+                raise DeclarationError(
+                    f"{job._definition.where}: Django has no transactions in async code. Use a plain `def`."
+                )
         super()._adopt(jobs)
 
     @property
@@ -215,7 +217,7 @@ class DjangoApp(App):
 
     def _django_connections(self, ctx: Context) -> Any:
         job = self.declared_jobs.get(ctx.job) or next(each for each in self.subscriptions if each.name == ctx.job)
-        return self.database.attempt_scope(is_async=True) if job._is_async else self._sync_attempt()
+        return self.database.attempt_scope(is_async=True) if job._definition.is_async else self._sync_attempt()
 
     @contextmanager
     def _sync_attempt(self) -> Generator[None]:

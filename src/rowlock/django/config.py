@@ -13,7 +13,7 @@ from django.db import connections, router
 from django.utils.module_loading import import_string
 
 from rowlock.errors import SettingsError
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, with_errors
 from rowlock.model.validation import did_you_mean
 
 DEFAULT_MAX_ATTEMPTS = 3
@@ -71,7 +71,7 @@ class Config(NamedTuple):
                     "OPTIONS['DATABASE'] to its alias, and put its other settings under database.default."
                 )
         database = {"default": {"auto_migrate": False, **given.get("database", {}).get("default", {})}}
-        return Settings.load({**given, "database": database})._with_errors(self.options.get("ERRORS"))
+        return with_errors(Settings.load({**given, "database": database}), self.options.get("ERRORS"))
 
 
 @cache

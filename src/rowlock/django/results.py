@@ -96,11 +96,11 @@ def _arguments(task_job: TaskJob, fingerprint: str, payload: bytes, db: Database
     def collect(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
         return args, kwargs
 
-    job, parameters = task_job.job, task_job.job._parameters
+    job, parameters = task_job.job, task_job.job._definition.parameters
     try:
-        is_known = job._knows(fingerprint, db.payload_schemas)
+        is_known = job._definition.knows(fingerprint, db.payload_schemas)
         return parameters.call(
-            collect, job._decode(fingerprint, payload) if is_known else parameters.decode(payload), None
+            collect, job._definition.decode(fingerprint, payload) if is_known else parameters.decode(payload), None
         )
     except Exception:  # noqa: BLE001 - the signature has changed since, or a function in `accepts` has failed
         return (), {}

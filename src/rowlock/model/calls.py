@@ -26,7 +26,9 @@ def shared_connection(
             )
         if call._placeholder is not None:
             hint = call._placeholder._hint()  # noqa: SLF001
-            raise ArgumentError(f"Job {call.job.name!r}: parameter {call.job._parameters.late!r} is missing ({hint}).")
+            raise ArgumentError(
+                f"Job {call.job.name!r}: parameter {call.job._definition.parameters.late!r} is missing ({hint})."
+            )
         if call.job is job and call._call_options is options:
             continue  # the checks below have passed for the previous call
         job, options, first = call.job, call._call_options, calls[0].job

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property
 from pathlib import PurePath
@@ -13,8 +11,6 @@ from typing import (
     Any,
     Generic,
     Literal,
-    NamedTuple,
-    NoReturn,
     ParamSpec,
     Protocol,
     TypeAlias,
@@ -31,10 +27,8 @@ from rowlock.errors import (
     DeclarationError,
     DirectCall,
     EncodeError,
-    NotIncluded,
 )
 from rowlock.model.backoff import Backoff
-from rowlock.model.context import Context
 from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import (
     CallOptions,
@@ -46,17 +40,14 @@ from rowlock.model.enqueue_options import (
     using_hint,
     without_none,
 )
-from rowlock.model.job_options import AttemptLimits, InsertPolicy, Policy
+from rowlock.model.job_definition import Codecs, DeclaringApp, JobDefinition, Owner
+from rowlock.model.job_options import InsertPolicy, Policy
 from rowlock.model.late_argument import LateArgument
-from rowlock.model.limits import Limit, Template, fill
-from rowlock.model.outcomes import AnyOutcome, Outcome, ignore_result
-from rowlock.model.payload.parameters import Arguments, Parameters
-from rowlock.model.payload.versions import Versions
-from rowlock.model.settings.settings import Settings
+from rowlock.model.outcomes import AnyOutcome
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
 from rowlock.model.steps import AttemptSteps, Published, Signal, Until
-from rowlock.model.validation import KEY_BYTES, check_text, did_you_mean, shown, with_stop
+from rowlock.model.validation import shown, with_stop
 
 if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for annotations
     from sqlalchemy.engine import Connection
@@ -92,28 +83,6 @@ AsyncDriverConnection: TypeAlias = _AsyncConnection | _PoolProxy
 """A connection of asyncpg or its pool, or psycopg's `AsyncConnection`."""
 
 
-class ResultCodec(Protocol):
-    """Encodes and decodes the return values of one job."""
-
-    keep_ms: int
-
-    def outcome_of(self, value: Any, max_bytes: int) -> Any:
-        """Convert the handler's return value to an outcome."""
-        ...
-
-    def decode(self, text: bytes | str) -> Any:
-        """Return a stored value with its declared type."""
-        ...
-
-
-class Codecs(NamedTuple):
-    """What Rowlock derives from a handler's annotations."""
-
-    versions: Versions
-    result: ResultCodec | None
-    """None without `keep_result`."""
-
-
 class Results(Protocol):
     """The interface through which a job reads its results."""
 
@@ -144,7 +113,7 @@ class StepsOfJobs(Protocol):
     def _open(self, job: Job[Any, Any], running: Any) -> AttemptSteps: ...
 
 
-class Enqueuer(Protocol):
+class Enqueuer(DeclaringApp, Protocol):
     """The part of the application that a job uses to enqueue calls and read results."""
 
     @cached_property
@@ -157,40 +126,12 @@ class Enqueuer(Protocol):
         """The implementation of `job.result` and `job.wait_result`."""
         ...
 
-    @property
-    def _payload_max(self) -> int:
-        """The maximum size in bytes of an encoded payload."""
-        ...
-
-    @property
-    def settings(self) -> Settings:
-        """The settings, including defaults."""
-        ...
-
-    def _discover(self) -> None:
-        """Import the modules in which a framework expects declarations."""
-        ...
-
-    @property
-    def _declared_limits(self) -> Mapping[str, Limit]:
-        """The limits by name."""
-        ...
-
     def enqueue_many(self, calls: Iterable[Call], *, connection: Any = None) -> list[Enqueued]:
         """Write prepared calls, in the caller's transaction or in one of its own."""
         ...
 
     def aenqueue_many(self, calls: Iterable[Call], *, connection: Any = None) -> Awaitable[list[Enqueued]]:
         """`enqueue_many` for async code, with the same arguments, result and errors."""
-        ...
-
-
-class Owner(Protocol):
-    """The group that a job is declared on. Its `app` is None until an application includes the group."""
-
-    @property
-    def app(self) -> Enqueuer | None:
-        """The application that has included the group."""
         ...
 
 
@@ -441,7 +382,7 @@ class ConfiguredJob(Generic[P, H]):
         return await self._app().steps._aread_published(self._job, self._call_options, published, id, until, timeout)
 
     def _app(self) -> Enqueuer:
-        return self._job._app()  # noqa: SLF001 - `Job` overrides this method
+        return self._job._definition.app()
 
     def _read(self, options: Mapping[str, Any]) -> dict[str, Any]:
         job = self._job
@@ -449,7 +390,9 @@ class ConfiguredJob(Generic[P, H]):
         if "timeout" in options and not job.transactional:
             max_timeout = timedelta(milliseconds=self._app().settings.job.timeout_max_ms)
         fields = read_options(options, max_timeout=max_timeout)
-        if (lock := fields.get("lock")) and any(f"{{{name}}}" in lock for name in job._template_fields):
+        if (lock := fields.get("lock")) and any(
+            f"{{{name}}}" in lock for name in job._definition.parameters.template_fields
+        ):
             raise ArgumentError(
                 f"lock is {shown(lock)}, but placeholders work only in the job's declaration. Pass the finished "
                 'string, for example lock=f"customer:{order.customer}".'
@@ -464,7 +407,7 @@ class ConfiguredJob(Generic[P, H]):
             raise ArgumentError(f"Job {job.name!r}: enqueue_many() takes a list. For one call, use enqueue().")
         shared = self.using(connection, detached=detached, **options)
         builder = CallBuilder(job, shared._call_options)
-        takes_any = bool(job._parameters.names)
+        takes_any = bool(job._definition.parameters.names)
         calls: list[Call] = []
         for index, item in enumerate(items):
             if type(item) is Call:
@@ -499,16 +442,16 @@ class CallBuilder:
     def __init__(self, job: Job[Any, Any], options: CallOptions) -> None:
         self._job = job
         self._options = options
-        self._payload_max = job._app()._payload_max  # noqa: SLF001
-        self._parameters = job._parameters
-        self._has_templates = job._lock_template is not None or job.limit is not None
+        self._payload_max = job._definition.app().settings.job.payload_max
+        self._parameters = job._definition.parameters
+        self._has_templates = job._definition.lock_template is not None or job.limit is not None
         defaults = EnqueueRequest(
             payload="",
             fingerprint="",
             queue=job.queue,
             priority=job.priority,
             max_attempts=job.max_attempts,
-            timeout_ms=job._timeout_ms,
+            timeout_ms=whole_ms(job.timeout),
             expires=None if job.expires is None else whole_ms(job.expires),
             ordered=job.ordered,
         )
@@ -523,7 +466,9 @@ class CallBuilder:
             payload = parameters.encode(arguments, self._payload_max)
             request = self._request(payload, arguments)
         except (EncodeError, ArgumentError) as error:
-            hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
+            hint = (
+                using_hint(name for name in kwargs if name not in parameters.keywords) or job._definition.decorator_hint
+            )
             item = f", item {index}" if index >= 0 else ""
             error.args = (f"job {job.name!r}{item}: {with_stop(error)}{hint}",)
             raise
@@ -538,7 +483,7 @@ class CallBuilder:
         fingerprint = self._parameters.fingerprint_of(passed)
         request = msgspec.structs.replace(self._resolved, payload=payload, fingerprint=fingerprint)
         if self._has_templates:
-            lock, limit = self._job._limits_of(payload)
+            lock, limit = self._job._definition.limits_of(payload, self._job.limit)
             request.lock = request.lock or lock
             request.limit = request.limit or limit
         return request
@@ -553,7 +498,7 @@ class Job(ConfiguredJob[P, H]):
 
     def __init__(
         self,
-        owner: Owner,
+        owner: Owner[Enqueuer],
         name: str,
         policy: Policy,
         read_codecs: Callable[[], Codecs],
@@ -563,17 +508,14 @@ class Job(ConfiguredJob[P, H]):
         schedule: object = None,
     ) -> None:
         super().__init__(self, CallOptions())
-        self._owner = owner
-        self._handler = handler
+        self._definition = JobDefinition(
+            owner, name, policy, read_codecs, self._payload_of, handler=handler, site=site, schedule=schedule
+        )
         self.__name__: str = name.rpartition(".")[2]
-        self._decorator_hint = ""
-        self._is_async: bool = inspect.iscoroutinefunction(handler)
         self.name = name
-        self._site = site
         self.database: str = policy.database
         self.queue: str = policy.queue
         self.priority: int = policy.priority
-        self._attempt_limits = policy.attempt_limits
         self.soft_timeout: timedelta | None = policy.soft_timeout
         self.retry_on = policy.retry_on
         self.count_interruptions: bool = policy.count_interruptions
@@ -587,25 +529,14 @@ class Job(ConfiguredJob[P, H]):
         self.dedupe_for: timedelta = policy.dedupe_for
         self.expires: timedelta | None = policy.expires
         self.aliases: tuple[str, ...] = policy.aliases
-        self._names: tuple[str, ...] = (name, *policy.aliases)
-        """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
-        self._own_schedule: Any = schedule
-        """The validated schedule, with its `catch_up`, `catch_up_max` and `overlap`. None if the job has none."""
-        self._lock_template: Template | None = policy.lock
         self.ordered: bool = policy.ordered
         """Whether the jobs with one lock run in the order of their enqueues."""
         self.limit: str | None = policy.limit
         """The name of the job's limit."""
-        self._read_codecs = read_codecs
-        self._can_be_typed = True
-        """False for Django's and Celery's tasks, which ignore annotations. Strict type and lease rules skip them."""
-        self._time_limit: timedelta | None = None
-        """How long the job's host lets it run. On SQLite, its lease covers this instead of the timeout."""
-        self._command: str | None = None
-        """The command of the library that hosts the job, such as "celery worker". None if `rowlock run` runs it."""
 
     def __repr__(self) -> str:
-        return f"<Job {self.name!r} ({PurePath(self._site.file).name}:{self._site.line})>"
+        site = self._definition.site
+        return f"<Job {self.name!r} ({PurePath(site.file).name}:{site.line})>"
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 
@@ -630,181 +561,29 @@ class Job(ConfiguredJob[P, H]):
     @property
     def max_attempts(self) -> int:
         """The maximum number of attempts, from the job, else its group, else the application."""
-        return self._attempt_limits.max_attempts or self._raise_missing_option("max_attempts", 5)
+        return self._definition.attempt_limits.max_attempts or self._definition.raise_missing_option("max_attempts", 5)
 
     @property
     def timeout(self) -> timedelta:
         """How long one attempt may take, as stated on the job, else its group, else the application."""
-        return self._attempt_limits.timeout or self._raise_missing_option("timeout", 30)
-
-    @property
-    def _timeout_ms(self) -> int:
-        return whole_ms(self.timeout)
-
-    @property
-    def _insert_policy(self) -> InsertPolicy:
-        return InsertPolicy(self.name, self._names, whole_ms(self.dedupe_for))
-
-    def _describe_as(self, function: Callable[..., Any], signature: Callable[..., Any]) -> None:
-        """Take the name and docstring of `function`, and the parameters of `signature`, for `help` and `inspect`."""
-        for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
-            setattr(self, attribute, getattr(function, attribute))
-        self.__signature__ = signature_of(signature)
-        self._decorator_hint = decorator_hint(signature)
-
-    def _inherit(self, defaults: AttemptLimits) -> None:
-        """Inherit `max_attempts` and `timeout` from the group or the application, unless they are set."""
-        self._attempt_limits = self._attempt_limits.otherwise(defaults)
-
-    def _raise_missing_option(self, option: str, example: int) -> NoReturn:
-        raise DeclarationError(
-            f"{self._where}: {option} is required. Set {option}={example} on the job, on its group, or once for all "
-            "jobs in App(…)."
-        )
-
-    @property
-    def _where(self) -> str:
-        """The job's name and source location, as a prefix for error messages."""
-        return f"job {self.name!r} ({self._site})"
+        return self._definition.attempt_limits.timeout or self._definition.raise_missing_option("timeout", 30)
 
     @property
     def handler(self) -> H:
         """The plain function, for unit tests. Raises DeclarationError if it lives in another program."""
-        if self._handler is None:
+        if self._definition.handler is None:
+            where = self._definition.where
             raise DeclarationError(
-                f"{self._where} is declared without a handler, so this program can only enqueue it. To call the "
+                f"{where} is declared without a handler, so this program can only enqueue it. To call the "
                 "handler, import the job from the module that defines it."
             )
-        return self._handler
+        return self._definition.handler
 
-    @property
-    def _strict(self) -> bool:
-        """Whether the job belongs to an `App(strict=True)`."""
-        app = self._owner.app
-        return app is not None and app.settings.job.strict
-
-    @property
-    def _has_handler(self) -> bool:
-        """False if the handler lives in another program."""
-        return self._handler is not None
-
-    @contextmanager
-    def _override_handler(self, handler: Any) -> Generator[None]:
-        """Replace the handler for workers that are created during the block. Only the test kit uses this."""
-        own, self._handler = self._handler, handler
-        try:
-            yield
-        finally:
-            self._handler = own
-
-    def _caller(self, payload_max: int) -> Callable[[Arguments, Any], Any]:
-        """Return the function that every executor calls with decoded arguments and a Context.
-
-        The function is async if the handler is, and returns None or an outcome. `payload_max` is the max size of
-        a stored result, in bytes.
-        """
-        handler: Any = self.handler
-        call = self._parameters.call
-        outcome_of = ignore_result if self._kept_result is None else self._kept_result.outcome_of
-
-        def ended(value: Any, context: Any) -> Any:
-            if isinstance(context, Context) and not issubclass(type(value), Outcome):
-                context.result = value
-            return outcome_of(value, payload_max)
-
-        async def run_async(arguments: Arguments, context: Any) -> Any:
-            return ended(await call(handler, arguments, context), context)
-
-        def run(arguments: Arguments, context: Any) -> Any:
-            return ended(call(handler, arguments, context), context)
-
-        return run_async if self._is_async else run
-
-    def _open_steps(self, running: Any) -> AttemptSteps:
-        """Return the steps of an attempt, which is a `RunningJob`."""
-        return self._app().steps._open(self, running)  # noqa: SLF001
-
-    # --- payloads -----------------------------------------------------------------------------------------
-
-    @cached_property
-    def _codecs(self) -> Codecs:
-        """Read on first use, because an annotation may name a type that isn't imported yet. Raises DeclarationError."""
-        return self._read_codecs()
-
-    @cached_property
-    def _parameters(self) -> Parameters:
-        return self._versions.present
-
-    @property
-    def _versions(self) -> Versions:
-        return self._codecs.versions
-
-    @property
-    def _kept_result(self) -> ResultCodec | None:
-        return self._codecs.result
-
-    @property
-    def _template_fields(self) -> tuple[str, ...]:
-        """The placeholders for lock and limit templates: parameter names, and the first parameter's field names."""
-        return self._parameters.template_fields
-
-    @property
-    def _fingerprints(self) -> tuple[str, ...]:
-        """The fingerprint of the present parameters, then those of the signatures in `accepts`."""
-        return tuple(self._versions.declared)
-
-    def _knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
-        """Return whether payloads with this fingerprint can be decoded, given the stored schemas by fingerprint."""
-        if self._strict and self._can_be_typed and not self._versions.is_declared(fingerprint):
-            return False
-        return self._versions.knows(fingerprint, schemas)
-
-    def _decode(self, fingerprint: str, payload: bytes | str) -> Arguments:
-        """Decode a payload to arguments by name. A payload of an earlier signature (`accepts`) is converted.
-
-        Raises CorruptPayload; LookupError for an unknown fingerprint; TypeError if an upgrade function
-        returns something other than arguments of this job; and whatever an upgrade function raises.
-        """
-        return self._versions.decode(fingerprint, payload, self._encode_upgraded)
-
-    def _encode_upgraded(self, value: Any) -> str:
+    def _payload_of(self, value: Any) -> str | None:
+        """Return the payload of a complete call of this job, and None for any other value."""
         if value.__class__ is Call and value.job is self and value._placeholder is None:
             return value._request.payload
-        args = (value,) if self._parameters.names or value is not None else ()
-        return self._parameters.encode(self._parameters.bind(args, {}))
-
-    def _limits_of(self, payload: str) -> tuple[str | None, str | None]:
-        """Return the names of the lock and of the limit that a job with this payload gets."""
-        values = self._parameters.template_values(payload)
-        lock, limit = self._limit_texts()
-        lock, limit = fill(lock, values), fill(limit, values) or self.limit
-        for what, name in (("lock", lock), ("limit", limit)):
-            if name is not None:
-                check_text(name, what=what, high=KEY_BYTES, error_class=ArgumentError)
-        return lock, limit
-
-    def _limit_texts(self) -> tuple[str | None, str | None]:
-        """Return the unfilled templates of the lock and the limit."""
-        lock = None if self._lock_template is None else self._lock_template.text
-        return lock, None if self.limit is None else self._limit(self.limit).text
-
-    def _limit(self, name: str) -> Limit:
-        if name not in self._app()._declared_limits:
-            self._app()._discover()
-        limits = self._app()._declared_limits
-        if why := self._wrong_limit(limits):
-            raise DeclarationError(why)
-        return limits[name]
-
-    def _wrong_limit(self, limits: Mapping[str, Limit]) -> str | None:
-        """Return an error message if the job's limit is invalid, else None."""
-        if self.limit is None:
-            return None
-        if (limit := limits.get(self.limit)) is None:
-            there = did_you_mean(self.limit, limits) or f". Declare it with app.limit({self.limit!r}, concurrency=5)."
-            return f"{self._where}: there is no limit {self.limit!r}{there}"
-        why = None if limit.per is None else limit.per.unknown_field(self._template_fields)
-        return None if why is None else f"{self._where}: {why}"
+        return None
 
     # --- results ------------------------------------------------------------------------------------------
 
@@ -863,14 +642,23 @@ class Job(ConfiguredJob[P, H]):
         """`wait_result` for async code, with the same arguments, result and errors."""
         return await self._app()._results.wait(self, id, timeout)
 
-    def _app(self) -> Enqueuer:
-        app = self._owner.app
-        if app is None:
-            raise NotIncluded(
-                f"{self._where} belongs to a group that no application has included. Call app.include(jobs) or add "
-                "the module to App(include=[…]), and import the application first."
-            )
-        return app
+
+def insert_policy(job: Job[Any, Any]) -> InsertPolicy:
+    """Return how an insert finds this job's duplicates."""
+    return InsertPolicy(job.name, job._definition.names, whole_ms(job.dedupe_for))
+
+
+def open_steps(job: Job[Any, Any], running: Any) -> AttemptSteps:
+    """Return the steps of an attempt, which is a `RunningJob`."""
+    return job._definition.app().steps._open(job, running)  # noqa: SLF001
+
+
+def describe_as(job: Job[Any, Any], function: Callable[..., Any], signature: Callable[..., Any]) -> None:
+    """Give a job the name and docstring of `function`, and the parameters of `signature`, for `help` and `inspect`."""
+    for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
+        setattr(job, attribute, getattr(function, attribute))
+    vars(job)["__signature__"] = signature_of(signature)
+    job._definition.decorator_hint = decorator_hint(signature)
 
 
 def as_call(value: Any) -> Call | None:

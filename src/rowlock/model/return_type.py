@@ -31,7 +31,7 @@ def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[st
 def returns_value(job: Job[Any, Any]) -> bool:
     """Return whether the handler returns a value, judging by its annotation or else its source."""
     try:
-        returned = read_result_type(job.handler, job=job._where, names={})
+        returned = read_result_type(job.handler, job=job._definition.where, names={})
     except DeclarationError:  # the type is imported only for type checkers
         returned = Any
     if returned is not Any:

@@ -35,7 +35,7 @@ def wrong_number(
     if misses:
         misses.sort(key=lambda record: len(wanted.differences(record)))
         lines += ["  closest:", *_listed(misses, now, wanted)]
-    others = [f"{name} ({number})" for name, number in sorted(numbers.items()) if name not in job._names]
+    others = [f"{name} ({number})" for name, number in sorted(numbers.items()) if name not in job._definition.names]
     lines.append(f"  other jobs: {', '.join(others[:MAX_SHOWN]) or 'none'}")
     if len(others) > MAX_SHOWN:
         lines[-1] += f" and {len(others) - MAX_SHOWN} more"

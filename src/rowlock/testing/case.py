@@ -465,7 +465,7 @@ class TestApp:
             await self._begin_schedules(db)
             worker.jobs[name].restrict(only, may_enqueue=with_schedules)
             if only is not None:
-                runs_here = self._of(only).declared_name == db.declared_name and only._has_handler
+                runs_here = self._of(only).declared_name == db.declared_name and only._definition.has_handler
                 worker.restrict(name, [], jobs=runs_here)
             elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
                 existing = await db.aread(rows.with_tables, subscriptions)

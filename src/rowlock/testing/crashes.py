@@ -55,7 +55,7 @@ class Crashes:
     def __init__(self, job: Job[Any, Any], at: int = 0) -> None:
         self._handler = job.handler
         self._name = job.name
-        self._file = PurePath(job._site.file).name
+        self._file = PurePath(job._definition.site.file).name
         self._at = at
         self.passed = 0
         self.where = ""

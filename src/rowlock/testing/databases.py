@@ -25,7 +25,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from rowlock.errors import ArgumentError, KitError, NotMigrated
 from rowlock.features.installed import FEATURES
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, tenant_schemas
 from rowlock.store import schema
 from rowlock.store.connections import engines
 from rowlock.store.connections.database import Arguments, Database, StoreFunction
@@ -290,7 +290,7 @@ def make_databases(
 
     for name in names:
         main = make(name, targets.get(name), settings.database[name].schema if name in settings.database else None)
-        for tenant in settings._tenants(name):
+        for tenant in tenant_schemas(settings, name):
             # Use a SQLite file if the schema would be outside the test database, as on MySQL.
             is_inside = main.dialect.catalog.test_schema(main.url, tenant) == tenant
             db = make(tenant_name(name, tenant), targets.get(name) if is_inside else None, tenant)

@@ -34,10 +34,10 @@ class EnqueuedJob:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by name, with defaults. Raises `CorruptPayload`, or LookupError for an unknown signature."""
-        if not self._job._knows(self.record.fingerprint, self._schemas):
+        if not self._job._definition.knows(self.record.fingerprint, self._schemas):
             raise LookupError(f"Job {self.record.id} has a signature that {self._job.name!r} doesn't accept.")
-        parameters = self._job._parameters
-        values = parameters.defaults | self._job._decode(self.record.fingerprint, self._payload)
+        parameters = self._job._definition.parameters
+        values = parameters.defaults | self._job._definition.decode(self.record.fingerprint, self._payload)
         return {name: values[name] for name in parameters.names if name in values}
 
     @property
@@ -47,7 +47,7 @@ class EnqueuedJob:
 
     def _value_of(self, name: str) -> Any:
         """Return the named argument, or the named field of the first argument."""
-        return _get(self.input, name) if self._job._parameters.is_field(name) else self.arguments.get(name)
+        return _get(self.input, name) if self._job._definition.parameters.is_field(name) else self.arguments.get(name)
 
     def _shown_input(self) -> str:
         """Format the arguments for a message, or explain that they can't be decoded."""
@@ -97,7 +97,7 @@ def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
 ) -> Wanted:
     """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `ArgumentError`."""
-    names = job._template_fields
+    names = job._definition.parameters.template_fields
     for name in where or {}:
         if name not in names:
             there = f"only {', '.join(names)}" if names else "no parameters"
@@ -112,7 +112,7 @@ def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedJob]:
 
     def read(conn: Connection, db: Database) -> list[EnqueuedJob]:
         merge_all(conn, db)  # turn debounced calls into jobs, because no worker runs between drains
-        rows = [record for name in job._names for record in _all(conn, db, Filter(values={"job": name}))]
+        rows = [record for name in job._definition.names for record in _all(conn, db, Filter(values={"job": name}))]
         payload_schemas.load(conn, db, {record.fingerprint for record in rows})
         rows.sort(key=lambda record: record.id)
         return [EnqueuedJob(record, job, records.payload(conn, db, record.id), db.payload_schemas) for record in rows]

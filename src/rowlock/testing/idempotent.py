@@ -83,7 +83,7 @@ def _schemas_by_engine(t: TestApp) -> Iterable[tuple[Engine, set[str | None]]]:
 
 def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
     """Return the open `TestApp` of the job's application, or open a new `TestApp`."""
-    app = job._app()  # noqa: SLF001 - shared with the test kit
+    app = job._definition.app()
     assert isinstance(app, App)
     case = routing.current(app)
     if case is None:
@@ -99,7 +99,7 @@ def _run(
     t.app._hooks.middleware.insert(0, crashes.middleware)
     try:
         for _ in range(ROUNDS):
-            with job._override_handler(crashes.handler()), crashes.watched():  # noqa: SLF001
+            with job._definition.override_handler(crashes.handler()), crashes.watched():
                 t.drain()
             record = t.jobs.get(id, database=in_current_schema(t._test_databases, job.database).name)
             if record.state is not State.PENDING:

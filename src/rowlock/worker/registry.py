@@ -13,10 +13,11 @@ import msgspec
 from rowlock.errors import HandlerKilled, StartRefused
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
-from rowlock.model.job import Job
+from rowlock.model.job import Job, open_steps
 from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.log import log
 from rowlock.model.payload.fingerprint import without_marks
+from rowlock.model.settings.settings import serves_schema, workers_for
 from rowlock.model.settlement import (
     Blocked,
     Cancelled,
@@ -57,9 +58,9 @@ class JobHandler(HandlerSpec):
     ) -> None:
         self.job = job
         self.name = job.name
-        self.handler = job._caller(payload_max)
-        self.is_async = job._is_async
-        self.wants_context = job._parameters.context is not None
+        self.handler = job._definition.caller(job.handler, payload_max)
+        self.is_async = job._definition.is_async
+        self.wants_context = job._definition.parameters.context is not None
         self.transactional = job.transactional
         self.in_process = job.executor == "process"
         self.leased = True
@@ -75,7 +76,7 @@ class JobHandler(HandlerSpec):
 
     def open_steps(self, running: RunningJob) -> AttemptSteps:
         """Return the steps of an attempt."""
-        return self.job._open_steps(running)
+        return open_steps(self.job, running)
 
     def for_version(self, fingerprint: str) -> JobHandler:
         """Return a copy that decodes payloads with this fingerprint."""
@@ -85,9 +86,9 @@ class JobHandler(HandlerSpec):
 
 
 def _decoder(job: Job[Any, Any], fingerprint: str) -> Callable[[bytes | str], Any]:
-    if fingerprint == job._parameters.fingerprint:
-        return job._parameters.decode
-    return lambda payload: job._decode(fingerprint, payload)
+    if fingerprint == job._definition.parameters.fingerprint:
+        return job._definition.parameters.decode
+    return lambda payload: job._definition.decode(fingerprint, payload)
 
 
 class JobRegistry:
@@ -99,7 +100,7 @@ class JobRegistry:
         self.jobs = jobs_of(app, db, command)
         self.enqueueable = list(self.jobs)
         """The jobs that background services may enqueue."""
-        self.claimed_names = {name for job in self.jobs for name in job._names}
+        self.claimed_names = {name for job in self.jobs for name in job._definition.names}
         """The job names that the worker claims."""
         settings = app.settings.job
         largest = timedelta(milliseconds=settings.lease_max_ms)
@@ -109,9 +110,9 @@ class JobRegistry:
         for job in self.jobs:
             lease = largest if largest_lease else lease_of(job, app.settings, db)
             overrun_s = (job.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease).total_seconds()
-            for name in job._names:
+            for name in job._definition.names:
                 self.names[name] = job
-                for fingerprint in job._fingerprints:
+                for fingerprint in job._definition.fingerprints:
                     self.specs[name, fingerprint] = JobHandler(
                         job, fingerprint, lease, job.backoff or backoff, overrun_s, settings.payload_max
                     )
@@ -125,7 +126,9 @@ class JobRegistry:
         self._keep_texts = settings.errors == "full"
         self._settings = app.settings
         # A hosted job's stored timeout is a day, so its lease isn't extended to that.
-        self._given_leases = tuple(n for n, job in self.names.items() if given_lease(job, app.settings) or job._command)
+        self._given_leases = tuple(
+            n for n, job in self.names.items() if given_lease(job, app.settings) or job._definition.command
+        )
         self._warned: set[str] = set()
 
     batch_size: int | None = None
@@ -135,7 +138,7 @@ class JobRegistry:
         """Limit a drain to the job `only`, if given. Background services enqueue jobs only if `may_enqueue` is true."""
         self.enqueueable = [job for job in self.jobs if may_enqueue and only in (None, job)]
         if only is not None:
-            self.claimed_names &= set(only._names)
+            self.claimed_names &= set(only._definition.names)
 
     def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
         """Register the job versions whose stored schema is compatible with a handler. Return the new ones."""
@@ -146,13 +149,15 @@ class JobRegistry:
                 new.add(signature if self.can_run(signature) else call)
         for version in new:
             job = self.names[version.job]
-            self.specs[version] = self.specs[version.job, job._parameters.fingerprint].for_version(version.fingerprint)
+            self.specs[version] = self.specs[version.job, job._definition.parameters.fingerprint].for_version(
+                version.fingerprint
+            )
         self.versions = ByVersion(self.versions | {version: self.names[version.job] for version in new})
         return new
 
     def can_run(self, version: JobVersion) -> bool:
         """Return whether a handler here can decode this job version's payloads."""
-        return version.job in self.names and self.names[version.job]._knows(
+        return version.job in self.names and self.names[version.job]._definition.knows(
             version.fingerprint, self.db.payload_schemas
         )
 
@@ -176,7 +181,7 @@ class JobRegistry:
         """Block a job whose given lease doesn't cover its stored timeout, or warn once if the start hasn't."""
         if must_cover_timeout(job, self._settings, self.db):
             raise Refused(Blocked(ErrorCategory.INVALID_POLICY))
-        if job._timeout_ms < record.lease_ms and job.name not in self._warned:
+        if whole_ms(job.timeout) < record.lease_ms and job.name not in self._warned:
             self._warned.add(job.name)
             log.warning(
                 "job %d (%r): its lease of %g s is shorter than its stored timeout of %g s. SQLite has one writer at "
@@ -241,14 +246,14 @@ def jobs_of(app: AppView, db: Database, command: str | None = None) -> list[Job[
     return [
         job
         for name, job in app.declared_jobs.items()
-        if name == job.name and job.database == db.declared_name and job._has_handler
-        if job._command == command or app._runs_hosted_jobs
+        if name == job.name and job.database == db.declared_name and job._definition.has_handler
+        if job._definition.command == command or app._runs_hosted_jobs
     ]
 
 
 def commands_of(app: AppView) -> Counter[str | None]:
     """Return how many jobs each host's command runs. None stands for Rowlock's own worker."""
-    return Counter(job._command for job in set(app.declared_jobs.values()) if job._has_handler)
+    return Counter(job._definition.command for job in set(app.declared_jobs.values()) if job._definition.has_handler)
 
 
 def versions_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
@@ -257,8 +262,8 @@ def versions_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
         JobVersion(name, fingerprint): job
         for job in app.declared_jobs.values()
         if job.database == db.declared_name
-        for name in job._names
-        for fingerprint in job._fingerprints
+        for name in job._definition.names
+        for fingerprint in job._definition.fingerprints
     }
 
 
@@ -278,18 +283,18 @@ class KnownVersions(Mapping[JobVersion, Known]):
 
     def __getitem__(self, version: JobVersion) -> Known:
         job = self._jobs[version.job]
-        if not job._knows(version.fingerprint, self._db.payload_schemas):
+        if not job._definition.knows(version.fingerprint, self._db.payload_schemas):
             raise KeyError(version)
         settings, db = self._settings, self._db
-        is_fixed = job._has_handler and given_lease(job, settings) and must_cover_timeout(job, settings, db)
+        is_fixed = job._definition.has_handler and given_lease(job, settings) and must_cover_timeout(job, settings, db)
         lease_ms = whole_ms(lease_of(job, settings, db)) if is_fixed else None
         return Known(
-            tuple(job._names),
+            tuple(job._definition.names),
             lease_ms,
-            runs=job._has_handler,
+            runs=job._definition.has_handler,
             timeout_max_ms=self._timeout_max_ms,
-            schema=job._parameters.schema,
-            command=job._command,
+            schema=job._definition.parameters.schema,
+            command=job._definition.command,
         )
 
     def __iter__(self) -> Iterator[JobVersion]:
@@ -307,7 +312,7 @@ def served_databases(app: AppView) -> dict[str, Database]:
             f"Schema {unknown[0]!r} isn't listed for any database. Check the name, or add it to "
             "database.<name>.schemas in the settings."
         )
-    return {name: db for name, db in app.databases.items() if app.settings._serves(db.tenant)}
+    return {name: db for name, db in app.databases.items() if serves_schema(app.settings, db.tenant)}
 
 
 def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, list[str]]:
@@ -336,4 +341,4 @@ def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, li
 
 def slots_of(app: AppView, queue: str) -> int:
     """Return how many attempts of `queue` one process runs at once."""
-    return app.declared_queues.get(queue) or app.settings._workers_for(queue)
+    return app.declared_queues.get(queue) or workers_for(app.settings, queue)

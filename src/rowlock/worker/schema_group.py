@@ -36,7 +36,7 @@ class SchemaGroup:
         self._db = db = registry.db
         self._create_handlers = handlers
         self._handlers = handlers(db, db.for_handlers)
-        modules = sorted({job._site.module for job in registry.jobs if job.executor == "process"})
+        modules = sorted({job._definition.site.module for job in registry.jobs if job.executor == "process"})
         self.processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
         self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
         if registry.command is not None and len(queues) > 1:  # a host has one pool for all of its queues

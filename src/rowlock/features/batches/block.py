@@ -153,7 +153,7 @@ def _require_transaction(db: Database) -> Operation[None]:
 
 
 def _begin(db: Database, then: Call) -> Operation[Batch]:
-    parameters = then.job._parameters
+    parameters = then.job._definition.parameters
     yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, (yield GET_CALLER))
     id: int = yield Step(lambda conn: callbacks.begin(conn, db, then))
     return Batch(id, db.name)

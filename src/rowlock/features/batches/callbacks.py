@@ -16,7 +16,7 @@ from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback, Parent
 from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call, as_call
+from rowlock.model.job import Call, as_call, insert_policy
 from rowlock.model.limits import fill
 from rowlock.model.stored_call import StoredCall, check_stored
 from rowlock.store import schema
@@ -52,17 +52,17 @@ def callback_of(then: object) -> Call:
 
 def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     """Insert a batch, and return its id. The callback `then` is stored with its current options."""
-    job, parameters = then.job, then.job._parameters
+    job, parameters = then.job, then.job._definition.parameters
     templates: dict[Any, str] = {}
     values: dict[str, Any] = {}
     if parameters.first == parameters.late:
-        texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
+        texts = zip(("lock", "limit"), job._definition.limit_texts(job.limit), strict=True)
         templates = {name: text for name, text in texts if text and name not in then._call_options.fields}
     if templates:
         known = parameters.template_values(then._request.payload)
         values = {name: value for name, value in known.items() if not parameters.is_field(name)}
     callback = _Callback.of(
-        job._insert_policy, then._request, ended_parameter=parameters.late, templates=templates, values=values
+        insert_policy(job), then._request, ended_parameter=parameters.late, templates=templates, values=values
     )
     return batches.begin(conn, db, job.name, callback.encode())
 

@@ -45,15 +45,16 @@ def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iter
     """Yield a code and a message for each problem that can be found without a query."""
     db = app.databases.get(subscription.database)
     if db is None:
-        yield "database", not_configured(subscription._where, subscription.database, app.databases)
+        yield "database", not_configured(subscription._definition.where, subscription.database, app.databases)
         return
     if why := _refused_form(subscription.table.claim, db):
-        yield "claim", f"{subscription._where}: {why}"
+        yield "claim", f"{subscription._definition.where}: {why}"
     if subscription.workers is not None and subscription.name in app.settings.job.queues:
+        where = subscription._definition.where
         yield (
             "queue",
             (
-                f"{subscription._where} has workers={subscription.workers} in code and job.queues.{subscription.name} "
+                f"{where} has workers={subscription.workers} in code and job.queues.{subscription.name} "
                 "in the settings. Set the number in one place."
             ),
         )

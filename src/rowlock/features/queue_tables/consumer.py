@@ -12,7 +12,7 @@ from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, is_held
-from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription
+from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription, startup_warnings
 from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.features.queue_tables.sql import local_defaults, startup_check
 from rowlock.features.queue_tables.sql.local_keys import LocalKeys
@@ -61,7 +61,7 @@ class TableConsumer(Consumer):
     @property
     @override
     def warnings(self) -> Sequence[str]:
-        return [warning for each in self._subscriptions for warning in each._startup_warnings()]
+        return [warning for each in self._subscriptions for warning in startup_warnings(each)]
 
     @property
     @override

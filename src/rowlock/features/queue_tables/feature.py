@@ -30,7 +30,8 @@ class QueueTablesFeature(ConsumerFeature):
 
         for each in subscriptions_of(app):
             for code, message in subscription_findings(app, each):
-                yield Finding(each._site.file, each._site.line, code, message)
+                site = each._definition.site
+                yield Finding(site.file, site.line, code, message)
 
     @override
     def consumed_tables(self, app: AppView) -> Iterator[ConsumedTable]:
@@ -43,7 +44,7 @@ class QueueTablesFeature(ConsumerFeature):
                 each.name,
                 each.database,
                 each.table.name,
-                each.table._done_condition,
+                each.table._definition.done_condition,
                 slots,
                 partial(_finding, each),
                 partial(count_rows, each),
@@ -76,4 +77,5 @@ def subscriptions_of(app: AppView) -> Sequence[Subscription[Any]]:
 
 
 def _finding(subscription: Subscription[Any], code: str, message: str) -> Finding:
-    return Finding(subscription._site.file, subscription._site.line, code, f"{subscription._where}: {message}")
+    site = subscription._definition.site
+    return Finding(site.file, site.line, code, f"{subscription._definition.where}: {message}")

@@ -15,7 +15,7 @@ from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.durations import whole_ms
 from rowlock.model.log import log
 from rowlock.model.outcomes import Dead, Retry
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, configured_lease
 from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
 from rowlock.store.connections.database import Database
 from rowlock.store.types import Claimed
@@ -28,9 +28,11 @@ class RowHandler(HandlerSpec):
 
     def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
         self.name = subscription.name
-        self.handler = lambda row, context: subscription.handler(*subscription._signature.arguments(row, context))
-        self.is_async = subscription._is_async
-        self.wants_context = subscription._signature.wants_context
+        self.handler = lambda row, context: subscription.handler(
+            *subscription._definition.signature.arguments(row, context)
+        )
+        self.is_async = subscription._definition.is_async
+        self.wants_context = subscription._definition.signature.wants_context
         self.transactional = subscription.transactional
         self.in_process = False
         self.leased = isinstance(subscription.table.claim, Lease)
@@ -42,7 +44,7 @@ def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
     def read(payload: Any) -> Any:
         if payload is UNREADABLE:
             raise CorruptPayload("a value in the row", "doesn't fit its column's type", "fix the row, or delete it")
-        return subscription._read_payload(payload)
+        return subscription._definition.read_payload(payload)
 
     return read
 
@@ -81,7 +83,7 @@ class RowRegistry:
             max_attempts=record.attempt if final else record.max_attempts,
             backoff=self.backoff,
             jitter=jitter,
-            gives_up=subscription._gives_up,
+            gives_up=subscription._definition.gives_up,
             on_decode_error=subscription.on_decode_error,
         )
         if isinstance(end, Blocked):
@@ -128,7 +130,7 @@ def row_lease(subscription: Subscription[Any], settings: Settings, db: Database)
     if not isinstance(claim, Lease):
         return timedelta(milliseconds=settings.job.lease_ms)
     own = declared_lease(claim)
-    lease = own or settings._given_lease or DEFAULT_LEASE
+    lease = own or configured_lease(settings) or DEFAULT_LEASE
     if not (subscription.transactional and db.writes_alone):
         return lease
     return covering(subscription, own) if own else max(lease, subscription.timeout + LEASE_MARGIN)

@@ -111,7 +111,7 @@ class SubscriptionWorker:
             self._handling,
             claiming,
             source,
-            is_async=subscription._is_async or not subscription.transactional,
+            is_async=subscription._definition.is_async or not subscription.transactional,
         )
         slots = Slots(
             self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size

@@ -43,9 +43,10 @@ class ResultsFeature(Feature):
 
     @override
     def check_strict(self, job: Job[Any, Any]) -> Iterator[Finding]:
-        if job._has_handler and job._kept_result is None and returns_value(job):
+        definition = job._definition
+        if definition.has_handler and definition.kept_result is None and returns_value(job):
             message = f'job {job.name!r} returns a value that isn\'t stored. Return None, or add keep_result="1h".'
-            yield Finding(job._site.file, job._site.line, "result", message)
+            yield Finding(definition.site.file, definition.site.line, "result", message)
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

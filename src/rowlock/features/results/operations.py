@@ -97,9 +97,10 @@ class Results:
         return found
 
     def _database(self, job: Job[Any, Any], id: int) -> Database:
-        if not job._has_handler:
+        if not job._definition.has_handler:
+            where = job._definition.where
             raise DeclarationError(
-                f"{job._where} is declared without a handler, so this program doesn't know what it returns. Import "
+                f"{where} is declared without a handler, so this program doesn't know what it returns. Import "
                 "the job from the module that has its handler."
             )
         if not 0 <= id <= MAX_ID:  # out of range for BIGINT
@@ -109,7 +110,7 @@ class Results:
 
 def _require_own_job(job: Job[Any, Any], id: int, found: Found) -> Found:
     """Return `found`. Raises NotFound if the id doesn't exist, or belongs to a job with another name."""
-    if found.job is not None and found.job not in job._names:
+    if found.job is not None and found.job not in job._definition.names:
         raise NotFound(
             f"Job {id} is a call of {found.job!r}, not of {job.name!r}. Check the id, or read the result through "
             f"{found.job!r}."
@@ -120,14 +121,14 @@ def _require_own_job(job: Job[Any, Any], id: int, found: Found) -> Found:
 
 
 def _value(job: Job[Any, Any], id: int, found: Found) -> Any:
-    if job._kept_result is None:
+    if job._definition.kept_result is None:
         return None
     if found.value is None:
         raise ResultExpired(
             f"Job {id} ({job.name!r}) has succeeded, but there is no result. It has expired, or the handler didn't "
             "return one. To keep results longer, increase keep_result."
         )
-    return job._kept_result.decode(found.value)
+    return job._definition.kept_result.decode(found.value)
 
 
 def _no_result_error(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:

@@ -46,8 +46,8 @@ def restore_call(job: Job[Any, Any], signature: str, text: str) -> Call:
     """Return a stored call, converted from the fingerprint `signature`. Raises whatever `accepts` functions raise."""
     stored = StoredCall.decode(text)
     payload = stored.payload
-    if without_marks(signature) != job._parameters.fingerprint:
-        payload = job._parameters.encode(job._decode(signature, payload))
+    if without_marks(signature) != job._definition.parameters.fingerprint:
+        payload = job._definition.parameters.encode(job._definition.decode(signature, payload))
     if stored.options.timeout_ms is not None:  # raises if the job no longer allows such a long timeout
         job.using(timeout=timedelta(milliseconds=stored.options.timeout_ms))
     fields = stored.options.fields()

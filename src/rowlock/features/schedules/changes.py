@@ -75,7 +75,7 @@ def _redefine(
         if old.fingerprint == definition.schedule.fingerprint:
             cursor, backlog = row.cursor_at, row.backlog_times
         else:
-            backlog = _due(old.without_catch_up_max() if definition.job._strict else old, row, now)
+            backlog = _due(old.without_catch_up_max() if definition.job._definition.strict else old, row, now)
     next_at = None if paused else backlog[0] if backlog else definition.schedule.next(cursor)
     values = {"cursor_at": cursor, "next_at": next_at, "backlog": sql.backlog_of(backlog)}
     sql.update(conn, [each.id for each in rows], _columns(db, definition) | values | {"updated_at": now})

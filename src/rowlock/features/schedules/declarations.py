@@ -75,7 +75,7 @@ class DeclaredSchedules:
             raise DeclarationError(
                 f"{where}: declared schedules run in the main schema. For a tenant's schema, use app.schedules.put."
             )
-        if not call.job._has_handler:
+        if not call.job._definition.has_handler:
             raise DeclarationError(
                 f"{where}: the handler of {call.job.name!r} is in another program. Declare the schedule there, or use "
                 "app.schedules.put."
@@ -91,16 +91,22 @@ class DeclaredSchedules:
 
     def check_job(self, job: Job[Any, Any]) -> None:
         """Raise `DeclarationError` if a new job's schedule would have the name of another schedule."""
-        if job._own_schedule is not None and (taken := self._named.keys() & job._names):
+        if job._definition.own_schedule is not None and (taken := self._named.keys() & job._definition.names):
             raise DeclarationError(
-                f"{job._where}: {self._named[min(taken)].where} has the same name. Rename one of them."
+                f"{job._definition.where}: {self._named[min(taken)].where} has the same name. Rename one of them."
             )
 
     def get(self, name: str) -> Definition | None:
         """Return the schedule with this name or alias, or None."""
         job = self._jobs().get(name)
-        if job is not None and job._own_schedule is not None:
-            found = Definition(job._names, job, job._own_schedule, self._calls.get(job.name, job.prepare), job._where)
+        if job is not None and job._definition.own_schedule is not None:
+            found = Definition(
+                job._definition.names,
+                job,
+                job._definition.own_schedule,
+                self._calls.get(job.name, job.prepare),
+                job._definition.where,
+            )
         elif (found := self._named.get(name)) is None:
             return None
         return replace(found, schedule=found.schedule.with_default_zone(self.timezone()))

@@ -23,7 +23,7 @@ from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
 from rowlock.features.schedules.sql import Advance, Fault, Position, ScheduleRow
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Call, Job
+from rowlock.model.job import Call, Job, insert_policy
 from rowlock.model.log import log
 from rowlock.model.scheduled_time import with_scheduled_time
 from rowlock.model.validation import counted
@@ -88,7 +88,7 @@ class Dispatcher:
         self._resolver = resolver
         self._jobs = set(jobs)
         self._with_hooks = with_hooks
-        self._job_names = {name for job in jobs for name in job._names}
+        self._job_names = {name for job in jobs for name in job._definition.names}
         self._catching_up: set[str] = set()
         self.started_at: datetime | None = None
         """When the worker started, by the database's clock. After an outage, when all workers should be back."""
@@ -145,7 +145,7 @@ class Dispatcher:
             schedule, call = resolved
             if call.job not in self._jobs:
                 continue
-            if call.job._strict:
+            if call.job._definition.strict:
                 schedule = schedule.without_catch_up_max()
             row, ids, paused = locked, [locked.id], locked.paused_at is not None
             if locked.declared:
@@ -285,7 +285,7 @@ def _insert(
 ) -> list[Enqueued]:
     errors = db.dialect.errors
     try:
-        return insert_jobs(conn, db, group[0].call.job._insert_policy, requests, exact=True)
+        return insert_jobs(conn, db, insert_policy(group[0].call.job), requests, exact=True)
     except (DBAPIError, DatabaseBusy, ArgumentError) as error:
         if isinstance(error, DBAPIError):
             key_is_busy = any(each.key for each in requests) and errors.is_lock_timeout(error)

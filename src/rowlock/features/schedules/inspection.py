@@ -265,7 +265,7 @@ def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, li
 def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple[Definition, str]]:
     """Return the declared schedules that seem to exist under a second name, each with that name."""
     found: list[tuple[Definition, str]] = []
-    rows = sql.declared_for(conn, db, {name for each in resolver.declared for name in each.job._names})
+    rows = sql.declared_for(conn, db, {name for each in resolver.declared for name in each.job._definition.names})
     by_times: dict[str, list[Definition]] = defaultdict(list)
     for each in resolver.declared:
         same = by_times[each.schedule.fingerprint]
@@ -273,7 +273,7 @@ def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple
         same.append(each)
     for row in rows:
         if row.name not in resolver.by_name:  # its arguments aren't stored, so they may differ
-            same = [each for each in by_times[row.timing_hash] if row.job in each.job._names]
+            same = [each for each in by_times[row.timing_hash] if row.job in each.job._definition.names]
             # After the rollback of a rename with `aliases`, both names have the same runs.
             runs = {id for own in rows if own.name in resolver.by_name for id in own.job_ids}
             if same and runs.isdisjoint(row.job_ids):

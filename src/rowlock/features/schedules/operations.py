@@ -18,7 +18,7 @@ from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
 from rowlock.features.schedules.schedule import ScheduleOptions, When, schedule_of
 from rowlock.model.calls import shared_connection
 from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call, ConfiguredJob
+from rowlock.model.job import Call, ConfiguredJob, insert_policy
 from rowlock.model.validation import KEY_BYTES, check_int, check_text, did_you_mean, shown
 from rowlock.store.admin import audit
 from rowlock.store.connections.caller import Async, Sync, Write
@@ -382,7 +382,7 @@ class Schedules:
                     "running. Wait for it, or cancel it."
                 )
             call = replace(call, _request=events.enqueuing(call))
-            [job] = insert_jobs(conn, db, call.job._insert_policy, [call._request])
+            [job] = insert_jobs(conn, db, insert_policy(call.job), [call._request])
             if guard is not None:
                 guard.check(conn, [(call._request, job)])
             last = {"last_run_at": now, "max_job_id": job.id, "recent_ids": row.recent_with([job.id])}
@@ -420,6 +420,6 @@ def _checked_page(
 
 
 def _put(db: Database, definition: Definition) -> Operation[bool]:
-    parameters = definition.job._parameters
+    parameters = definition.job._definition.parameters
     yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, (yield GET_CALLER))
     return (yield from atomically(db, lambda conn: changes.put(conn, db, definition)))

@@ -62,7 +62,7 @@ class Resolver:
         job = self._jobs.get(name)
         if job is None or job.database != self._db.declared_name:
             return Fault.UNKNOWN_JOB
-        return None if job._knows(signature, self._db.payload_schemas) else Fault.SCHEMA_MISMATCH
+        return None if job._definition.knows(signature, self._db.payload_schemas) else Fault.SCHEMA_MISMATCH
 
     def resolve(self, row: ScheduleRow) -> tuple[Schedule, Call] | Fault:
         """Return a row's times and call, or why this application can't run it."""

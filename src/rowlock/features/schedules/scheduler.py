@@ -136,7 +136,7 @@ class Scheduler(Service):
         """Return the groups of suspended schedules that this worker can run or skip. INVALID is retried at startup."""
         groups = sql.versions(conn, only_suspended=True)
         payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
-        names = {name for job in self._context.jobs for name in job._names}
+        names = {name for job in self._context.jobs for name in job._definition.names}
         return [
             (problem, version)
             for problem, version in groups

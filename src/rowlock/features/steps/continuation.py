@@ -39,7 +39,9 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
     except RowlockError as error:
         raise StepError(f"The job can't continue as new with these arguments: {error}") from None
     if call._placeholder is not None:
-        raise StepError(f"The job can't continue as new, because {job._parameters.late!r} is missing. Pass it, too.")
+        raise StepError(
+            f"The job can't continue as new, because {job._definition.parameters.late!r} is missing. Pass it, too."
+        )
     request = call._request
     columns: dict[str, str | int | None] = {
         "payload": request.payload,
@@ -47,8 +49,12 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
         "max_attempts": request.max_attempts,
         "timeout_ms": max(record.timeout_ms, request.timeout_ms),  # the enqueue may have asked for a longer one
     }
-    if job._lock_template or job.limit:  # follow the arguments, but otherwise keep a lock that the enqueue has named
-        lock, limit = job._limits_of(job._parameters.encode(job._decode(record.fingerprint, record.payload)))
+    definition = job._definition
+    if (
+        definition.lock_template or job.limit
+    ):  # follow the arguments, but otherwise keep a lock that the enqueue has named
+        payload = definition.parameters.encode(definition.decode(record.fingerprint, record.payload))
+        lock, limit = definition.limits_of(payload, job.limit)
         columns |= {} if request.lock == lock else {"lock_name": request.lock}
         columns |= {} if request.limit == limit else {"limit_name": request.limit}
     return NextRun(record.run_number + 1, columns)

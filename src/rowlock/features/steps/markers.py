@@ -14,7 +14,7 @@ from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, own
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, key_of
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call, Job
+from rowlock.model.job import Call, Job, insert_policy
 from rowlock.model.outcomes import Snooze
 from rowlock.model.steps import POINT, AddCompensation, CancelAfter, DropCompensation, Marker, Patched, PointOfNoReturn
 from rowlock.model.stored_call import StoredCall
@@ -67,9 +67,10 @@ class Marking:
         if request.ordered:
             yield from self._check_ordered_lock(job, request)
         # Escapes would count towards the size limit, and Rowlock's own connection needs none.
-        value = StoredCall.of(job._insert_policy, request).encode(ensure_ascii=False)
+        value = StoredCall.of(insert_policy(job), request).encode(ensure_ascii=False)
         journal.check_size(name, value)
-        yield from save_for_enqueue(journal.db, {job._parameters.fingerprint: job._parameters.schema}, None)
+        parameters = job._definition.parameters
+        yield from save_for_enqueue(journal.db, {parameters.fingerprint: parameters.schema}, None)
         journal.note_saga()
         yield from self._save(journal.new(name, kind, StepStatus.OUTSTANDING)._replace(value=value))
 
@@ -85,7 +86,7 @@ class Marking:
             raise StepError(f"Compensation {self._name!r} can't be added. {error}") from None
         if call._request.expires is not None:
             raise StepError(f"Compensation {self._name!r} can't expire. Remove `expires` from it, and from its job.")
-        if record.key is not None and call._request.key == record.key and record.job in call.job._names:
+        if record.key is not None and call._request.key == record.key and record.job in call.job._definition.names:
             raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
 
     def _check_ordered_lock(self, job: Job[Any, Any], request: EnqueueRequest) -> Operation[None]:
@@ -99,7 +100,7 @@ class Marking:
 
     def _check_same(self, stored: StoredCall, call: Call) -> None:
         arguments = [msgspec.json.decode(each.payload) for each in (stored, call._request)]
-        if stored.job not in call.job._names or arguments[0] != arguments[1]:
+        if stored.job not in call.job._definition.names or arguments[0] != arguments[1]:
             raise StepError(
                 f"An earlier run has added compensation {self._name!r} with another call. Drop that one first, or put "
                 "ctx.run_number into the name."

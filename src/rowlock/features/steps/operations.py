@@ -229,7 +229,7 @@ class _Reader:
         value = select(step.value).where(step.job_id == id, step.name == self._name, step.kind == PUBLISHED)
         found = select(_c.job, _c.state, value.scalar_subquery().label("value")).where(_c.id == id)
         row = conn.execute(found).first() if 0 < id <= MAX_ID else None
-        if row is None or as_str(row.job) not in job._names:
+        if row is None or as_str(row.job) not in job._definition.names:
             which = f"the id {wanted}" if isinstance(wanted, int) else f"the key {shown(wanted)}"
             raise NotFound(f"No job {job.name!r} has {which}. It was deleted, or its enqueue isn't committed yet.")
         return row
@@ -258,12 +258,12 @@ def _newest(conn: Connection, db: Database, job: Job[Any, Any], key: str) -> int
 
     Call this in a snapshot, because a job that is replayed between the statements would be in none of them.
     """
-    if active := db.dialect.enqueue.find_active(conn, job._names, [key]):
+    if active := db.dialect.enqueue.find_active(conn, job._definition.names, [key]):
         return max(each.id for each in active)
-    succeeded = db.dialect.enqueue.find_recent(conn, db, job._names, [key], whole_ms(5 * MAX_DELAY))
+    succeeded = db.dialect.enqueue.find_recent(conn, db, job._definition.names, [key], whole_ms(5 * MAX_DELAY))
     newest = max((each.id for each in succeeded), default=0)
     # No index has the keys of these jobs.
-    failed = [text("state IN ('dead', 'blocked', 'cancelled')"), _c.job.in_(job._names), _c.key == key]
+    failed = [text("state IN ('dead', 'blocked', 'cancelled')"), _c.job.in_(job._definition.names), _c.key == key]
     return conn.scalar(select(func.max(_c.id + 0)).where(*failed, _c.id + 0 > newest)) or newest
 
 
@@ -287,7 +287,7 @@ def _can_receive(conn: Connection, id: int, job: Job[Any, Any] | None) -> bool:
     row = conn.execute(found).first() if 0 <= id <= MAX_ID else None
     if row is None or row.state == State.SUCCEEDED or row.compensation in {Compensation.RUNNING, Compensation.DONE}:
         return False
-    return job is None or as_str(row.job) in job._names
+    return job is None or as_str(row.job) in job._definition.names
 
 
 def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[int]:
@@ -296,7 +296,7 @@ def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[in
     def find(conn: Connection) -> list[int]:
         if isinstance(receiver, int):
             return [receiver] if _can_receive(conn, receiver, job) else []
-        holders = db.dialect.enqueue.find_own(conn, job._names, [str(receiver)])
+        holders = db.dialect.enqueue.find_own(conn, job._definition.names, [str(receiver)])
         return [each.id for each in holders if _can_receive(conn, each.id, job)]
 
     found: list[int] = yield Step(find)

@@ -16,7 +16,7 @@ from rowlock.features.steps.journal import Failure, Journal, own, result_of
 from rowlock.features.steps.rows import CHILDREN_ENDED, Checkpoint, ChildFailure, Children, StepKind, StepStatus
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import instant
-from rowlock.model.job import Call
+from rowlock.model.job import Call, insert_policy
 from rowlock.model.outcomes import Waits
 from rowlock.model.return_type import returns_value
 from rowlock.model.settlement import DECISIONS, State
@@ -188,7 +188,7 @@ class Waiting:
             yield from journal.save(step._replace(status=StepStatus.DONE, value=Children([], [], {}).encode()))
             return
         journal.check_size(self._name, "")
-        parameters = {job._parameters for job, _ in calls}
+        parameters = {job._definition.parameters for job, _ in calls}
         yield from save_for_enqueue(db, {each.fingerprint: each.schema for each in parameters}, None)
         started: children.Started = yield own(lambda conn: children.start(conn, db, journal.record, step, calls))
         journal.saved(started.step)
@@ -216,14 +216,20 @@ class Waiting:
         now = self._db.clock.host_now()
         for call in calls:
             call._request.check_expiry(call.job.name, now)
-            kept = call.job._kept_result
-            if call._request.key is not None and kept is not None and kept.keep_ms < call.job._insert_policy.dedupe_ms:
+            kept = call.job._definition.kept_result
+            if call._request.key is not None and kept is not None and kept.keep_ms < insert_policy(call.job).dedupe_ms:
                 raise ArgumentError(
                     f"The key of child {call.job.name!r} could match an earlier job whose result is gone. Make "
                     "keep_result at least as long as dedupe_for."
                 )
         for job in {call.job for call in calls}:
-            if job._has_handler and job._can_be_typed and job._kept_result is None and returns_value(job):
+            definition = job._definition
+            if (
+                definition.has_handler
+                and definition.can_be_typed
+                and definition.kept_result is None
+                and returns_value(job)
+            ):
                 raise ArgumentError(f'Child {job.name!r} returns a value that isn\'t kept. Add keep_result="1h" to it.')
 
     def _wait_again(self, step: Checkpoint, replay: Replay | None) -> Operation[None]:
@@ -237,7 +243,7 @@ class Waiting:
 
     def _results(self, value: Children, members: Mapping[int, children.Member]) -> list[Any]:
         declared = [self._app.declared_jobs.get(name) for name in value.jobs]
-        codecs = [(job and job._kept_result) or json_codec() for job in declared]
+        codecs = [(job and job._definition.kept_result) or json_codec() for job in declared]
         results: list[Any] = []
         for child in value.children:
             label, member = f"job {child.id} ({value.jobs[child.job]!r})", members.get(child.id)

@@ -7,8 +7,9 @@ Errors name a path and a rule, never a value.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Generic, TypeVar, get_origin
+from collections.abc import Callable, Mapping
+from copy import copy
+from typing import Any, Generic, Self, TypeVar, get_origin
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -90,6 +91,12 @@ class WireType(Generic[T]):
                 f"{max_bytes:,}. Store the data elsewhere, and pass its id."
             )
         return text.decode()
+
+    def with_decoder(self, decode: Callable[[Any], T]) -> Self:
+        """Return a copy that reads parsed JSON with another function."""
+        other: Self = copy(self)
+        other._decode = decode
+        return other
 
     def decode(self, payload: bytes | str | None, *, from_outside: bool = False) -> T:
         """Return the value of a stored payload. Raises `CorruptPayload`, and nothing else, if it doesn't fit.

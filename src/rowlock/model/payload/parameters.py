@@ -10,7 +10,6 @@ Only arguments that were given are stored. Defaults aren't, because a default ma
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from copy import copy
 from inspect import Parameter
 from keyword import iskeyword
 from typing import Any, cast, get_args, get_origin
@@ -248,9 +247,7 @@ class Parameters(WireType[Arguments]):
                 keywords |= more
             return self._decode_arguments({**raw, var_kwargs: keywords})
 
-        reader = copy(self)
-        reader._decode = decode
-        return reader
+        return self.with_decoder(decode)
 
     def _surplus(self, marks: Mapping[str, str]) -> list[str]:
         """Return the passed parameters that don't exist here, and that `**kwargs` could take."""

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, TypeAlias, cast
 import msgspec
 from msgspec import Meta
 from msgspec.inspect import IntType, LiteralType
+from msgspec.structs import replace
 
 from rowlock.errors import SettingsError
 from rowlock.model.backoff import Backoff
@@ -179,86 +180,96 @@ class Settings(_Sections, frozen=True, kw_only=True):
             f"settings must be a mapping or the path of a JSON or TOML file, not {type(source).__name__}."
         )
 
-    def _with_errors(self, errors: str | None) -> Settings:
-        """Return a copy with `job.errors` taken from `App(errors=…)`. Raises `SettingsError`."""
-        if errors is None:
-            return self
-        if self._has_setting("job.errors"):
-            raise SettingsError(
-                f"{self.origin}: job.errors is set both here and as App(errors=…). Set it in one place."
-            )
-        job = _read({"job": {"errors": errors}}, "App(errors=…)").job
-        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, errors=job.errors))
-
-    def _with_strict(self) -> Settings:
-        """Return a copy with `job.strict` set. Raises `SettingsError` if the settings turn it off."""
-        if self._has_setting("job.strict") and not self.job.strict:
-            raise SettingsError(f"{self.origin}: job.strict is false, but App has strict=True. Set it in one place.")
-        unknown_ms = self.job.unknown_ms if self._has_setting("job.unknown_ms") else 0
-        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, strict=True, unknown_ms=unknown_ms))
-
-    def _with_workers(self, slots: int, queues: Mapping[str, int]) -> Settings:
-        """Return the settings with another `job.workers` and `job.queues`."""
-        job = msgspec.structs.replace(self.job, workers=slots, queues=queues)
-        return msgspec.structs.replace(self, job=job, _paths=self._paths | {"job.workers"})
-
-    def _with_job_defaults(self, defaults: Mapping[str, int]) -> Settings:
-        """Return the settings with other `defaults` in the section `job`, or the same object if nothing changes."""
-        changes = {
-            name: value
-            for name, value in defaults.items()
-            if value != getattr(self.job, name) and not self._has_setting(f"job.{name}")
-        }
-        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, **changes)) if changes else self
-
-    def _with_served_schemas(self, schemas: Iterable[str]) -> Settings:
-        """Return the settings with `schemas` as `runtime.schemas`."""
-        return msgspec.structs.replace(self, runtime=msgspec.structs.replace(self.runtime, schemas=tuple(schemas)))
-
-    def _tenants(self, database: str) -> tuple[str, ...]:
-        """Return the tenant schemas of `database`: its `schemas` setting, without duplicates and the main `schema`."""
-        entry = self.database.get(database) or DatabaseSettings()
-        return tuple(each for each in dict.fromkeys(entry.schemas or ()) if each != entry.schema)
-
-    def _serves(self, tenant: str | None) -> bool:
-        """Return whether workers serve the schema `tenant`. None means the main schema, which is always served."""
-        return tenant is None or self.runtime.schemas is None or tenant in self.runtime.schemas
-
-    def _workers_for(self, queue: str) -> int:
-        """Return the concurrency of `queue`, per process."""
-        return self.job.queues.get(queue, self.job.workers)
-
-    def _has_setting(self, path: str) -> bool:
-        """Return whether the setting at `path`, such as `job.queues.billing`, was set explicitly."""
-        return path in self._paths
-
-    @property
-    def _given_lease(self) -> timedelta | None:
-        """`job.lease_ms` if it was set explicitly, else None."""
-        return timedelta(milliseconds=self.job.lease_ms) if self._has_setting("job.lease_ms") else None
-
-    @property
-    def _source_file(self) -> str | None:
-        """The path of the file that the settings came from, or None."""
-        return None if self.origin == "settings" else self.origin
-
-    @staticmethod
-    def _bounds() -> dict[str, IntType | LiteralType]:
-        """Return the bounds of each setting, by its path. `*` in a path stands for a user-defined name."""
-        return dict(bounds_of(_Sections))
-
-    def _as_effective(self) -> dict[str, Any]:
-        """Return the settings with their defaults, as the file's JSON would have them, with secrets hidden.
-
-        A setting without a value and a default (for example `pool`) is left out, since null isn't allowed.
-        """
-        shown: dict[str, Any] = {name: _plain(getattr(self, name)) for name in fields_of(_Sections)}
-        if self.health.port is None:
-            del shown["health"]
-        return shown
-
     def __repr__(self) -> str:
-        return f"Settings({self._as_effective()!r})"
+        return f"Settings({effective_values(self)!r})"
+
+
+def with_errors(settings: Settings, errors: str | None) -> Settings:
+    """Return a copy with `job.errors` taken from `App(errors=…)`. Raises `SettingsError`."""
+    if errors is None:
+        return settings
+    if has_setting(settings, "job.errors"):
+        raise SettingsError(
+            f"{settings.origin}: job.errors is set both here and as App(errors=…). Set it in one place."
+        )
+    job = _read({"job": {"errors": errors}}, "App(errors=…)").job
+    return replace(settings, job=replace(settings.job, errors=job.errors))
+
+
+def with_strict(settings: Settings) -> Settings:
+    """Return a copy with `job.strict` set. Raises `SettingsError` if the settings turn it off."""
+    if has_setting(settings, "job.strict") and not settings.job.strict:
+        raise SettingsError(f"{settings.origin}: job.strict is false, but App has strict=True. Set it in one place.")
+    unknown_ms = settings.job.unknown_ms if has_setting(settings, "job.unknown_ms") else 0
+    return replace(settings, job=replace(settings.job, strict=True, unknown_ms=unknown_ms))
+
+
+def with_workers(settings: Settings, slots: int, queues: Mapping[str, int]) -> Settings:
+    """Return the settings with another `job.workers` and `job.queues`."""
+    job = replace(settings.job, workers=slots, queues=queues)
+    return replace(settings, job=job, _paths=settings._paths | {"job.workers"})
+
+
+def with_job_defaults(settings: Settings, defaults: Mapping[str, int]) -> Settings:
+    """Return the settings with other `defaults` in the section `job`, or the same object if nothing changes."""
+    changes = {
+        name: value
+        for name, value in defaults.items()
+        if value != getattr(settings.job, name) and not has_setting(settings, f"job.{name}")
+    }
+    return replace(settings, job=replace(settings.job, **changes)) if changes else settings
+
+
+def with_served_schemas(settings: Settings, schemas: Iterable[str]) -> Settings:
+    """Return the settings with `schemas` as `runtime.schemas`."""
+    return replace(settings, runtime=replace(settings.runtime, schemas=tuple(schemas)))
+
+
+def tenant_schemas(settings: Settings, database: str) -> tuple[str, ...]:
+    """Return the tenant schemas of `database`: its `schemas` setting, without duplicates and the main `schema`."""
+    entry = settings.database.get(database) or DatabaseSettings()
+    return tuple(each for each in dict.fromkeys(entry.schemas or ()) if each != entry.schema)
+
+
+def serves_schema(settings: Settings, tenant: str | None) -> bool:
+    """Return whether workers serve the schema `tenant`. None means the main schema, which is always served."""
+    return tenant is None or settings.runtime.schemas is None or tenant in settings.runtime.schemas
+
+
+def workers_for(settings: Settings, queue: str) -> int:
+    """Return the concurrency of `queue`, per process."""
+    return settings.job.queues.get(queue, settings.job.workers)
+
+
+def has_setting(settings: Settings, path: str) -> bool:
+    """Return whether the setting at `path`, such as `job.queues.billing`, was set explicitly."""
+    return path in settings._paths
+
+
+def configured_lease(settings: Settings) -> timedelta | None:
+    """Return `job.lease_ms` if it was set explicitly, else None."""
+    return timedelta(milliseconds=settings.job.lease_ms) if has_setting(settings, "job.lease_ms") else None
+
+
+def source_file(settings: Settings) -> str | None:
+    """Return the path of the file that the settings came from, or None."""
+    return None if settings.origin == "settings" else settings.origin
+
+
+def setting_bounds() -> dict[str, IntType | LiteralType]:
+    """Return the bounds of each setting, by its path. `*` in a path stands for a user-defined name."""
+    return dict(bounds_of(_Sections))
+
+
+def effective_values(settings: Settings) -> dict[str, Any]:
+    """Return the settings with their defaults, as the file's JSON would have them, with secrets hidden.
+
+    A setting without a value and a default (for example `pool`) is left out, since null isn't allowed.
+    """
+    shown: dict[str, Any] = {name: _plain(getattr(settings, name)) for name in fields_of(_Sections)}
+    if settings.health.port is None:
+        del shown["health"]
+    return shown
 
 
 def _plain(value: object) -> Any:
@@ -301,8 +312,8 @@ def _read(source: object, origin: str) -> Settings:
         Node(settings.web.path, "web.path", origin).refuse('a path such as "/rowlock"')
     if "health" in paths and settings.health.port is None:
         raise SettingsError(f"{origin}: health.port is missing. Add a port, or remove the `health` section.")
-    settings = msgspec.structs.replace(settings, origin=origin, _paths=paths)
-    return settings._with_strict() if job.strict else settings
+    settings = replace(settings, origin=origin, _paths=paths)
+    return with_strict(settings) if job.strict else settings
 
 
 def _paths(source: object, above: str = "") -> Iterator[str]:

@@ -12,7 +12,7 @@ from rowlock.errors import DeclarationError, SettingsError, WrongDatabase
 from rowlock.model.batches import Batch
 from rowlock.model.job import Call
 from rowlock.model.job_options import database_name
-from rowlock.model.settings.settings import DatabaseSettings, Settings
+from rowlock.model.settings.settings import DatabaseSettings, Settings, tenant_schemas
 from rowlock.model.validation import did_you_mean, shown
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.targets import Target, is_target
@@ -175,7 +175,7 @@ def _with_tenants(declared: Sequence[Database], settings: Settings) -> dict[str,
     databases = {db.name: db for db in declared}
     for db in declared:
         where = f"{settings.origin}: database.{db.name}.schemas"
-        for schema in settings._tenants(db.name):
+        for schema in tenant_schemas(settings, db.name):
             if not db.dialect.catalog.has_schemas:
                 raise SettingsError(f"{where} is set, but {db.dialect.label} has no schemas. Remove the setting.")
             if schema in databases:

@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import ArgumentError, TransactionConflict
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
+from rowlock.model.job import Job, insert_policy
 from rowlock.model.job_options import InsertPolicy
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.installation import write_if_checked
@@ -47,7 +47,7 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
             if written:
                 return written
         yield from check_database(db)
-    schemas = {job._parameters.fingerprint: job._parameters.schema for job in requests}
+    schemas = {job._definition.parameters.fingerprint: job._definition.parameters.schema for job in requests}
     yield from save_for_enqueue(db, schemas, caller)
 
     insertions = {job: Insertion(db, *each) for job, each in jobs.items()}
@@ -151,7 +151,11 @@ def _try_self_checking_insert(db: Database, jobs: _ByJob) -> Operation[Results]:
         return {}
     [(job, (policy, of_job))] = jobs.items()
     # Each of these would need another statement: several jobs, an expiry, a new payload schema, and a key.
-    if len(of_job) != 1 or of_job[0].expires is not None or job._parameters.fingerprint not in db.payload_schemas:
+    if (
+        len(of_job) != 1
+        or of_job[0].expires is not None
+        or job._definition.parameters.fingerprint not in db.payload_schemas
+    ):
         return {}
     insertion = Insertion(db, policy, of_job)
     if insertion.has_keys:
@@ -162,7 +166,7 @@ def _try_self_checking_insert(db: Database, jobs: _ByJob) -> Operation[Results]:
 
 def _by_job(requests: Requests) -> _ByJob:
     """Return the requests with their policies, sorted by job name, so that two enqueues with keys can't deadlock."""
-    return {job: (job._insert_policy, requests[job]) for job in sorted(requests, key=attrgetter("name"))}
+    return {job: (insert_policy(job), requests[job]) for job in sorted(requests, key=attrgetter("name"))}
 
 
 def _join_all(

@@ -27,7 +27,7 @@ from rowlock.errors import SafeError
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, ContextBackend, Middleware, ProcessContext
 from rowlock.model.group_registry import registered_groups
-from rowlock.model.job import Job
+from rowlock.model.job import Job, open_steps
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.model.steps import AttemptSteps, call_handler
 from rowlock.model.stop import StopLevel
@@ -112,9 +112,9 @@ class Handlers:
         record, context = call.record, here.context()
         current.set(here)
         calling_attempt.set(here)
-        job._knows(record.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
-        value = job._decode(record.fingerprint, record.payload)
-        handler = partial(call_handler, here, job._caller(app.settings.job.payload_max))
+        job._definition.knows(record.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
+        value = job._definition.decode(record.fingerprint, record.payload)
+        handler = partial(call_handler, here, job._definition.caller(job.handler, app.settings.job.payload_max))
         run = partial(context._run, handler, value)  # noqa: SLF001
         context.arguments = MappingProxyType(value)
         with soft_timeout(job.soft_timeout) as restart:
@@ -182,7 +182,7 @@ class _ProcessAttempt(ContextBackend[HandlerTransaction]):
                 db = app.databases[self.database]
                 handlers, report = db.per_process(_one_connection), partial(self._report, db)
                 running = RunningJob(db, self.record, context, handlers, threading.main_thread(), self, report)
-                self.steps = job._open_steps(running)
+                self.steps = open_steps(job, running)
             return self.steps
 
     def _report(self, db: Database, fact: Fact) -> None:
@@ -234,7 +234,7 @@ def _middleware_of(app: AppView, in_worker: list[str]) -> list[Middleware]:
 def _job(name: str) -> tuple[Job[Any, Any], AppView]:
     for group in registered_groups():
         for job in group.jobs:
-            if job.name == name and job._has_handler and group.app is not None:
+            if job.name == name and job._definition.has_handler and group.app is not None:
                 return job, cast("AppView", group.app)
     raise LookupError(
         f"The handler's process can't find job {name!r}, because importing its module doesn't declare it. Create the "

@@ -128,7 +128,7 @@ class Announcer(Service):
         db, registry = self.db, self._registry
         blocked = await self.query(db.aread(runnable_blocked, registry.names))
         await self._load_schemas({*registry.versions, *(version for version, _ in blocked)})
-        own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}
+        own = {job._definition.parameters.fingerprint: job._definition.parameters.schema for job in registry.jobs}
         if not own.keys() <= db.payload_schemas.keys():  # schedules enqueue without storing the schema
             await self.query(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)

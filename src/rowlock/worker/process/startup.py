@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.log import log
+from rowlock.model.settings.settings import source_file
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
 from rowlock.store.connections.database import Database
@@ -55,8 +56,8 @@ async def prepare(
     `dead` workers are expired immediately. An `idle` worker won't be started, so it needs neither the lifespan nor the
     queue tables. Raises `StartRefused`, `NotMigrated`, `TablesTooNew`, and whatever the lifespan raises.
     """
-    if app.settings._source_file is not None:
-        log.info("read the settings from %s", app.settings._source_file)
+    if source_file(app.settings) is not None:
+        log.info("read the settings from %s", source_file(app.settings))
     databases = [db for db in app.databases.values() if db.tenant is None]
     installations: dict[str, str] = {}
     for db in databases:
@@ -174,7 +175,7 @@ def log_plan(app: AppView, worker: Worker) -> None:
         if db.tenant is not None or not slots:
             continue
         queues = ", ".join(f"{counted(size, 'slot')} for {queue!r}" for queue, size in slots.items())
-        files = {job.name: job._site.file for job in worker.jobs[name].jobs if job.queue in served}
+        files = {job.name: job._definition.site.file for job in worker.jobs[name].jobs if job.queue in served}
         # The application's own jobs come first. Celery alone has nine built-in tasks.
         jobs = [job for _, job in sorted(("site-packages" in file, job) for job, file in files.items())]
         more = f" and {len(jobs) - MAX_NAMED} more" if len(jobs) > MAX_NAMED else ""
@@ -257,7 +258,7 @@ def mode_of(app: AppView, mode: str | None) -> str:
     has_jobs = has_work(app)
     has_http = app.settings.http.app is not None
     has_services = any(feature.has_work(app) for feature in features_of(app))  # such as retention's lifecycles
-    if given is None and has_jobs and app.settings._source_file is not None:
+    if given is None and has_jobs and source_file(app.settings) is not None:
         raise StartRefused(
             f"{origin}: runtime.mode is missing. Set it to what this deployment runs: api, worker or all."
         )
@@ -294,7 +295,7 @@ def asgi_of(app: AppView, mode: str) -> Any:
 
 def has_work(app: AppView) -> bool:
     """Return whether a worker has anything to do: a job with a handler, or a table to consume."""
-    return any(job._has_handler for job in app.declared_jobs.values()) or bool(consumed_tables(app))
+    return any(job._definition.has_handler for job in app.declared_jobs.values()) or bool(consumed_tables(app))
 
 
 def _auto_migrate(app: AppView, name: str) -> bool:

@@ -37,5 +37,5 @@ def handler_problems(
     """Yield a code and a message if the handler's declared `lease` is too short, or its driver is missing."""
     if why := lease_problem(handler, lease, db, strict=strict):
         yield "lease", why
-    if handler.transactional and handler._is_async and (why := db.driver_problem(is_async=True)):
-        yield "driver", f"{handler._where}: {why}"
+    if handler.transactional and handler._definition.is_async and (why := db.driver_problem(is_async=True)):
+        yield "driver", f"{handler._definition.where}: {why}"

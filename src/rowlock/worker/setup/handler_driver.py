@@ -17,7 +17,9 @@ def driver_warning(db: Database, jobs: Iterable[Job[Any, Any]]) -> str | None:
         return None
     if problem := db.driver_problem(is_async=True):
         # An async transactional handler has refused the start by now. But a job's steps are unknown until it runs.
-        may_have_steps = any(job._is_async and job._parameters.context is not None for job in jobs)
+        may_have_steps = any(
+            job._definition.is_async and job._definition.parameters.context is not None for job in jobs
+        )
         return f"ctx.atransaction won't work in database {db.name!r}. {problem}" if may_have_steps else None
     connector = db.dialect.connector
     recipes = (connector.recipe(db, is_async=False), connector.async_handler_recipe(db))

@@ -6,29 +6,36 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from rowlock.model.job import Job
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, configured_lease
 from rowlock.store.connections.database import Database
 
 LEASE_MARGIN = timedelta(seconds=10)
 """On SQLite, a derived lease is this much longer than the timeout."""
 
 
-class DeclaredHandler(Protocol):
-    """The options that every kind of declared handler has."""
+class HandlerDefinition(Protocol):
+    """What the definitions of jobs and subscriptions share."""
 
     @property
-    def _where(self) -> str:
+    def where(self) -> str:
         """The handler's name and source location, for messages."""
         ...
 
     @property
-    def timeout(self) -> timedelta:
-        """The timeout of an attempt."""
+    def is_async(self) -> bool:
+        """Whether the handler is a coroutine function."""
         ...
 
+
+class DeclaredHandler(Protocol):
+    """The options that every kind of declared handler has."""
+
     @property
-    def _is_async(self) -> bool:
-        """Whether the handler is a coroutine function."""
+    def _definition(self) -> HandlerDefinition: ...
+
+    @property
+    def timeout(self) -> timedelta:
+        """The timeout of an attempt."""
         ...
 
     @property
@@ -39,12 +46,12 @@ class DeclaredHandler(Protocol):
 
 def is_strict(job: Job[Any, Any], settings: Settings) -> bool:
     """Return whether the strict rules for leases apply. They don't apply to Django's and Celery's tasks."""
-    return settings.job.strict and job._can_be_typed
+    return settings.job.strict and job._definition.can_be_typed
 
 
 def given_lease(job: Job[Any, Any], settings: Settings) -> timedelta | None:
     """Return the lease that Rowlock must not change: the job's own or, in a strict application, a given setting."""
-    return job.lease or (settings._given_lease if is_strict(job, settings) else None)
+    return job.lease or (configured_lease(settings) if is_strict(job, settings) else None)
 
 
 def must_cover_timeout(job: Job[Any, Any], settings: Settings, db: Database) -> bool:
@@ -57,7 +64,7 @@ def lease_of(job: Job[Any, Any], settings: Settings, db: Database) -> timedelta:
     given = given_lease(job, settings)
     if given is None:
         default = timedelta(milliseconds=settings.job.lease_ms)
-        longest_run = job.timeout if job._time_limit is None else job._time_limit
+        longest_run = job.timeout if job._definition.time_limit is None else job._definition.time_limit
         return max(default, longest_run + LEASE_MARGIN) if db.writes_alone else default
     return covering(job, given) if must_cover_timeout(job, settings, db) else given
 
@@ -74,7 +81,7 @@ def lease_problem(served: DeclaredHandler, given: timedelta | None, db: Database
     if db.clock.bound is not None:  # in the test kit, `covering` extends the lease instead
         return None
     return (
-        f"{served._where}: its lease of {given.total_seconds():g} s doesn't cover its timeout of "
+        f"{served._definition.where}: its lease of {given.total_seconds():g} s doesn't cover its timeout of "
         f"{served.timeout.total_seconds():g} s, and SQLite can't renew a lease during the handler's transaction. Set "
         "a longer lease, or remove lease=."
     )

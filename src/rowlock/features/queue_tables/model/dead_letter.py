@@ -32,8 +32,8 @@ def read_dead_letter(given: object, table: QueueTable, group: object | None, *, 
     what = f"{where}: dead_letter"
     if given is None:
         return None
-    if "group" in table._roles and not isinstance(given, Table | type):
-        dead = value_of(given, table._roles["group"], what=what)
+    if "group" in table._definition.roles and not isinstance(given, Table | type):
+        dead = value_of(given, table._definition.roles["group"], what=what)
         if dead == group:
             raise DeclarationError(
                 f"{what} is {shown(given)}, the subscription's own group, so it would consume its dead letters again. "

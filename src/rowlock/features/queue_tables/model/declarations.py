@@ -25,6 +25,8 @@ class DeclaredSubscriptions:
             taken = self.all
             for each in subscriptions:
                 refuse_twice(each, taken)
-                check_caps(settings, each._where, each.timeout, declared_lease(each.table.claim), each.overrun)
+                check_caps(
+                    settings, each._definition.where, each.timeout, declared_lease(each.table.claim), each.overrun
+                )
                 taken = (*taken, each)
             self.all = taken

@@ -34,15 +34,17 @@ def new_row(
     `encode` is None if the handler takes no payload. `what` begins each message.
     """
     row: Row = {}
-    if (attempt := table._roles.get("attempt")) is not None:
+    if (attempt := table._definition.roles.get("attempt")) is not None:
         row[attempt] = table.attempt_from
-    if table._status_values is not None:
-        row[table._roles["status"]] = table._status_values.waiting
+    if table._definition.status_values is not None:
+        row[table._definition.roles["status"]] = table._definition.status_values.waiting
     if group is not None:
-        row[table._roles["group"]] = group
+        row[table._definition.roles["group"]] = group
     if encode is not None:
         try:
-            row[table._roles["payload"]] = _as_column_takes(encode(value), table._roles["payload"])
+            row[table._definition.roles["payload"]] = _as_column_takes(
+                encode(value), table._definition.roles["payload"]
+            )
         except EncodeError as error:
             error.args = (f"{what}: {error}",)
             raise
@@ -61,7 +63,7 @@ def insertion(conn: Connection, table: QueueTable, row: Row) -> Generator[sa.Ins
 
     A naive time is UTC in a column that has a role. In other columns, its meaning is up to the application.
     """
-    with_role = set(table._time_columns)
+    with_role = set(table._definition.time_columns)
     times = {
         column: at
         for column, at in row.items()
@@ -84,7 +86,9 @@ def check_connection(connection: object, *, is_async: bool, what: str) -> None:
 
 def new_id(table: QueueTable, result: Any) -> Any:
     """Return the inserted row's id, or None if the id column isn't the `Table`'s primary key."""
-    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table._roles["id"])
+    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(
+        table._definition.roles["id"]
+    )
 
 
 def _as_column_takes(payload: str | bytes, column: Column[Any]) -> object:

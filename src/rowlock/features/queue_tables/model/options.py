@@ -66,19 +66,19 @@ def read_group(options: Options, table: QueueTable) -> object | None:
     value = options.get("group")
     if value is None:
         return None
-    if "group" not in table._roles:
+    if "group" not in table._definition.roles:
         raise DeclarationError(
             f"{options.where}: group is {shown(value)}, but the table has no group column. Set one in its QueueTable, "
             'for example group="kind", or remove the option.'
         )
-    return value_of(value, table._roles["group"], what=f"{options.where}: group")
+    return value_of(value, table._definition.roles["group"], what=f"{options.where}: group")
 
 
 def check_dead_letter_options(
     max_attempts: int | None, dead: DeadLetter | None, table: QueueTable, *, where: str
 ) -> None:
     """Require `max_attempts` and `dead_letter` together. With a status column, `dead_letter` is optional."""
-    if max_attempts is not None and dead is None and table._status_values is None:
+    if max_attempts is not None and dead is None and table._definition.status_values is None:
         raise DeclarationError(
             f"{where}: max_attempts={max_attempts} needs a place for rows that have no attempts left. Set "
             "dead_letter=…, add a status column, or remove max_attempts."
@@ -94,11 +94,11 @@ def read_fifo(options: Options, table: QueueTable, batch_size: int | None) -> bo
     if not options.flag("fifo"):
         return False
     where = f"{options.where}: fifo=True runs one row of a group at a time"
-    if "group" not in table._roles:
+    if "group" not in table._definition.roles:
         raise DeclarationError(
             f'{where}, but the table has no group column. Set one in its QueueTable, for example group="account".'
         )
-    if "partition" in table._roles:
+    if "partition" in table._definition.roles:
         raise DeclarationError(f"{where}, so the partition column would have no effect. Remove fifo= or partition=.")
     if batch_size is not None and batch_size > 1:
         raise DeclarationError(f"{where}, but batch_size={batch_size} would take several. Remove fifo= or batch_size=.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import PurePath
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal
@@ -22,6 +23,43 @@ if TYPE_CHECKING:
     from rowlock.features.queue_tables.model.roles import ColumnName
 
 _OWN = "rowlock_"
+
+
+@dataclass(frozen=True, eq=False)
+class TableDefinition:
+    """The internal side of a `QueueTable`: its columns, and the conditions that follow from their roles."""
+
+    roles: Mapping[str, Column[Any]]
+    """The columns by role. Unused roles are absent."""
+    status_values: StatusValues | None
+    """The values of the `status` column, or None without one."""
+    key_columns: tuple[Column[Any], ...]
+    """The columns in the template of an AdvisoryLock, in the order of its `fields`."""
+
+    @property
+    def time_columns(self) -> list[Column[Any]]:
+        """The columns whose times Rowlock reads or writes."""
+        return [self.roles[role] for role in TIME_ROLES if role in self.roles]
+
+    def unfinished(self, rows: FromClause) -> list[ColumnElement[bool]]:
+        """Return the conditions for rows that are neither done nor dead. `rows` is the table, or an alias of it."""
+        found: list[ColumnElement[bool]] = []
+        if (processed := self.roles.get("processed_at")) is not None:
+            found.append(rows.c[processed.key].is_(None))
+        if self.status_values is not None:
+            column = rows.c[self.roles["status"].key]
+            words = dict.fromkeys((self.status_values.waiting, self.status_values.running))
+            found.append(sa.or_(*(column == word for word in words)))
+        return found
+
+    @property
+    def done_condition(self) -> ColumnElement[bool] | None:
+        """The condition for finished rows, not bound to a `Table` object. None if Rowlock deletes them."""
+        column = self.roles.get("processed_at") if self.status_values is None else self.roles["status"]
+        if column is None:
+            return None
+        named: ColumnElement[Any] = sa.column(column.name, column.type)
+        return named.is_not(None) if self.status_values is None else named == self.status_values.done
 
 
 class QueueTable:
@@ -106,40 +144,12 @@ class QueueTable:
             what=what,
         )
         check_lease_columns(self.claim, roles, what=what)
-        self._roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
-        """The columns by role. Unused roles are absent."""
-        self._status_values: StatusValues | None = read_status(status_words, roles.get("status"), self.claim, what=what)
-        """The values of the `status` column, or None without one."""
         fields = self.claim._fields if isinstance(self.claim, AdvisoryLock) else ()
-        self._key_columns: tuple[Column[Any], ...] = tuple(
-            column_of(table, self.table, name, what=f"{what}: {self.claim!r}") for name in fields
+        self._definition = TableDefinition(
+            roles=MappingProxyType(roles),
+            status_values=read_status(status_words, roles.get("status"), self.claim, what=what),
+            key_columns=tuple(column_of(table, self.table, name, what=f"{what}: {self.claim!r}") for name in fields),
         )
-        """The columns in the template of an AdvisoryLock, in the order of its `fields`."""
-
-    @property
-    def _time_columns(self) -> list[Column[Any]]:
-        """The columns whose times Rowlock reads or writes."""
-        return [self._roles[role] for role in TIME_ROLES if role in self._roles]
-
-    def _unfinished(self, rows: FromClause) -> list[ColumnElement[bool]]:
-        """Return the conditions for rows that are neither done nor dead. `rows` is the table, or an alias of it."""
-        found: list[ColumnElement[bool]] = []
-        if (processed := self._roles.get("processed_at")) is not None:
-            found.append(rows.c[processed.key].is_(None))
-        if self._status_values is not None:
-            column = rows.c[self._roles["status"].key]
-            words = dict.fromkeys((self._status_values.waiting, self._status_values.running))
-            found.append(sa.or_(*(column == word for word in words)))
-        return found
-
-    @property
-    def _done_condition(self) -> ColumnElement[bool] | None:
-        """The condition for finished rows, not bound to a `Table` object. None if Rowlock deletes them."""
-        column = self._roles.get("processed_at") if self._status_values is None else self._roles["status"]
-        if column is None:
-            return None
-        named: ColumnElement[Any] = sa.column(column.name, column.type)
-        return named.is_not(None) if self._status_values is None else named == self._status_values.done
 
     def __repr__(self) -> str:
         return f"<QueueTable {self.name!r} ({PurePath(self._site.file).name}:{self._site.line})>"

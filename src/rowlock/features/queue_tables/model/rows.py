@@ -56,7 +56,7 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
     `DeclarationError`.
     """
     mapped = isinstance(annotation, type) and is_mapped(annotation)
-    if "payload" not in table._roles:
+    if "payload" not in table._definition.roles:
         if mapped:
             return Codec(_model_reader(annotation, table, where=where))
         if (get_origin(annotation) or annotation) in (Mapping, dict) and get_args(annotation) in _ANY_VALUES:
@@ -66,9 +66,10 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
             "row itself. Annotate it with the mapped class or dict[str, Any], or set payload= in the QueueTable."
         )
     if mapped:
+        payload = table._definition.roles["payload"]
         raise DeclarationError(
             f"{where} is the mapped class {annotation.__name__}, but the handler takes the value of column "
-            f"{table._roles['payload'].name!r} of {table.name!r}. Annotate it with the payload's type, or remove "
+            f"{payload.name!r} of {table.name!r}. Annotate it with the payload's type, or remove "
             "payload= to get the whole row."
         )
     if annotation in (str, bytes):
@@ -84,7 +85,7 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
 
 def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
     """Return a codec that passes the payload through as `str` or `bytes`, without parsing it."""
-    column = f"{table.name}.{table._roles['payload'].name}"
+    column = f"{table.name}.{table._definition.roles['payload'].name}"
 
     def read(raw: object) -> str | bytes:
         try:

@@ -33,7 +33,7 @@ from rowlock.features.queue_tables.model.values import text_of
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import MILLISECOND
 from rowlock.model.job_options import LEASE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import Settings, workers_for
 from rowlock.model.signature import names_around, plain_type, require_function
 from rowlock.model.source_location import Site, local_names, site_of, site_of_function
 from rowlock.model.validation import Options, check_int, check_span
@@ -49,6 +49,34 @@ AroundInsert: TypeAlias = Callable[["Subscription[Any]", object, Connection], Ab
 """Returns the block for an insert, given the subscription, what the caller passed, and its connection."""
 
 
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SubscriptionDefinition:
+    """The internal side of a `Subscription`: how its handler is called, and where it was declared."""
+
+    site: Site
+    where: str
+    """The subscription's name and source location, as a prefix for messages."""
+    signature: Signature
+    codec: Codec | None
+    takes_row: bool
+    """Whether the handler takes the row itself, because the table has no payload."""
+    gives_up: bool
+    """Whether a row can be given up: moved to the dead letter, or marked as dead."""
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the handler is a coroutine function."""
+        return self.signature.is_async
+
+    def read_payload(self, raw: object) -> Any:
+        """Return one row's input, from the stored payload or from the row as a dict of its columns.
+
+        Return None if the handler takes no input. Raises `CorruptPayload`, which the worker handles according to
+        `on_decode_error`.
+        """
+        return None if self.codec is None else self.codec.decode(raw)
+
+
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
 class Subscription(Generic[H]):
     """A handler that takes the rows of a queue table. Made by `@jobs.subscribe(table, …)`, never directly.
@@ -62,7 +90,6 @@ class Subscription(Generic[H]):
     """The plain function, for unit tests."""
     name: str
     """The subscription's name in logs, metrics, health reports and `--queue`: `table` or `table/group`."""
-    _site: Site
     group: object | None
     workers: int | None
     batch_size: int | None
@@ -76,15 +103,12 @@ class Subscription(Generic[H]):
     fifo: bool
     overrun: timedelta | None
     database: str
-    _is_async: bool
-    _takes_row: bool
-    """Whether the handler takes the row itself, because the table has no payload."""
-    _signature: Signature
-    _codec: Codec | None
+    _definition: SubscriptionDefinition
     _around_insert: AroundInsert
 
     def __repr__(self) -> str:
-        return f"<Subscription {self.name!r} ({PurePath(self._site.file).name}:{self._site.line})>"
+        site = self._definition.site
+        return f"<Subscription {self.name!r} ({PurePath(site.file).name}:{site.line})>"
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they also reject the call
 
@@ -94,39 +118,6 @@ class Subscription(Generic[H]):
                 f"Subscription {self.name!r} is not a function. Insert a row into its table, or call .handler(…) in a "
                 "unit test."
             )
-
-    @property
-    def _where(self) -> str:
-        """The subscription's name and source location, as a prefix for messages."""
-        return f"subscription {self.name!r} ({self._site})"
-
-    @property
-    def _gives_up(self) -> bool:
-        """Whether a row can be given up: moved to the dead letter, or marked as dead."""
-        return self.dead_letter is not None or self.table._status_values is not None
-
-    def _startup_warnings(self) -> Iterator[str]:
-        """Yield startup warnings if missing columns let rows be retried forever."""
-        counts, waits = "attempt" in self.table._roles, "run_at" in self.table._roles
-        if self.max_attempts is not None and self.max_attempts > 1 and not counts:
-            yield (
-                f"subscription {self.name!r}: max_attempts={self.max_attempts} has no effect on rows that fail, "
-                "because the table has no attempt column. They are retried forever until you set attempt= in the "
-                "QueueTable."
-            )
-        elif not counts and not waits:
-            yield (
-                f"subscription {self.name!r}: the table has no attempt or run_at column, so a row that fails is "
-                "retried forever, and a restart skips its back-off. Set attempt= and run_at= in the QueueTable."
-            )
-
-    def _read_payload(self, raw: object) -> Any:
-        """Return one row's input, from the stored payload or from the row as a dict of its columns.
-
-        Return None if the handler takes no input. Raises `CorruptPayload`, which the worker handles according to
-        `on_decode_error`.
-        """
-        return None if self._codec is None else self._codec.decode(raw)
 
     def insert(
         self, value: object = None, /, *, connection: Session | scoped_session[Any] | Connection, **columns: Any
@@ -173,13 +164,31 @@ class Subscription(Generic[H]):
         return new_id(self.table, result)
 
     def _row(self, value: object, columns: Mapping[str, object], what: str) -> Row:
-        encode = None if self._codec is None else self._codec.encode
+        codec = self._definition.codec
+        encode = None if codec is None else codec.encode
         return new_row(self.table, self.group, encode, value, columns, what=what)
+
+
+def startup_warnings(subscription: Subscription[Any]) -> Iterator[str]:
+    """Yield startup warnings if missing columns let rows be retried forever."""
+    counts = "attempt" in subscription.table._definition.roles
+    waits = "run_at" in subscription.table._definition.roles
+    if subscription.max_attempts is not None and subscription.max_attempts > 1 and not counts:
+        yield (
+            f"subscription {subscription.name!r}: max_attempts={subscription.max_attempts} has no effect on rows "
+            "that fail, because the table has no attempt column. They are retried forever until you set attempt= in "
+            "the QueueTable."
+        )
+    elif not counts and not waits:
+        yield (
+            f"subscription {subscription.name!r}: the table has no attempt or run_at column, so a row that fails is "
+            "retried forever, and a restart skips its back-off. Set attempt= and run_at= in the QueueTable."
+        )
 
 
 def slots_of_subscription(settings: Settings, subscription: Subscription[Any]) -> int:
     """Return the subscription's concurrency per process."""
-    return subscription.workers or settings._workers_for(subscription.name)
+    return subscription.workers or workers_for(settings, subscription.name)
 
 
 def subscription(
@@ -212,11 +221,19 @@ def subscription(
         parameter = f"{where}: parameter {signature.input_name!r}"
         record = one_of(plain_type(signature.input_type), many=batch_size is not None, where=parameter)
         codec = codec_of(record, table, where=parameter, names=names)
+    name = table.name if group is None else f"{table.name}/{text_of(group, table._definition.roles['group'])}"
+    definition = SubscriptionDefinition(
+        site=site,
+        where=f"subscription {name!r} ({site})",
+        signature=signature,
+        codec=codec,
+        takes_row=codec is not None and "payload" not in table._definition.roles,
+        gives_up=dead is not None or table._definition.status_values is not None,
+    )
     return Subscription(
         table=table,
         handler=handler,
-        name=table.name if group is None else f"{table.name}/{text_of(group, table._roles['group'])}",
-        _site=site,
+        name=name,
         group=group,
         workers=given.read("workers", check_int, None, low=1, high=WORKERS_MAX),
         batch_size=batch_size,
@@ -230,10 +247,7 @@ def subscription(
         fifo=read_fifo(given, table, batch_size),
         overrun=given.read("overrun", check_span, None, low=MILLISECOND, high=LEASE_MAX),
         database=database_name(database if given.get("database") is None else options["database"], who=where),
-        _is_async=signature.is_async,
-        _takes_row=codec is not None and "payload" not in table._roles,
-        _signature=signature,
-        _codec=codec,
+        _definition=definition,
         _around_insert=around_insert,
     )
 
@@ -248,6 +262,6 @@ def refuse_twice(new: Subscription[Any], existing: Iterable[Subscription[Any]]) 
             continue
         if new.group is None or other.group is None or new.group == other.group:
             raise DeclarationError(
-                f"{new._where} takes the same rows as {other.name!r} ({other._site}). Use a separate group for each, "
-                "or remove one."
+                f"{new._definition.where} takes the same rows as {other.name!r} ({other._definition.site}). Use a "
+                "separate group for each, or remove one."
             )

@@ -58,7 +58,9 @@ class AdvisoryLockedRows(LockedTable):
             return None
         # Skip the row if it was settled, or its key was changed, before we had the lock.
         mutex_key = candidate.mutex_keys[0] or ()
-        same = [column == value for column, value in zip(queue.description._key_columns, mutex_key, strict=False)]
+        same = [
+            column == value for column, value in zip(queue.description._definition.key_columns, mutex_key, strict=False)
+        ]
         statement = (
             sa.select(*queue.columns)
             .where(candidates.by_ids(db, queue, [candidate.id]), *candidates.due(db, queue), *same)
@@ -153,7 +155,9 @@ def keys_of(queue: TableQueue, candidate: Candidate) -> list[str]:
     values, keys = candidate.mutex_keys[0], [f"rowlock row {queue.description.name} {candidate.id}"]
     key = None if values is None else claim._render(values)
     if key is not None:
-        keys = [key] if any(column is queue.id for column in queue.description._key_columns) else [key, *keys]
+        keys = (
+            [key] if any(column is queue.id for column in queue.description._definition.key_columns) else [key, *keys]
+        )
     if queue.fifo and candidate.mutex_keys[-1] is not None:
         keys.append(group_key(queue, candidate.mutex_keys[-1]))
     return keys

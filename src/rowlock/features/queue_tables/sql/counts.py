@@ -98,7 +98,7 @@ def _future(db: SqlContext, column: sa.Column[Any] | None) -> ColumnElement[bool
 
 def _running(db: SqlContext, queue: TableQueue) -> ColumnElement[bool]:
     """Return the condition for running rows. A row held only by a lock can't be detected, and counts as pending."""
-    lease, status, words = queue.column("lease"), queue.column("status"), queue.description._status_values
+    lease, status, words = queue.column("lease"), queue.column("status"), queue.description._definition.status_values
     if lease is None and status is not None and words is not None and words.running != words.waiting:
         return status == words.running
     return _future(db, lease)
@@ -114,7 +114,7 @@ def _oldest(conn: Connection, queue: TableQueue, due: ColumnElement[bool]) -> da
 
 
 def _dead(conn: Connection, queue: TableQueue) -> int:
-    subscription, words = queue.subscription, queue.description._status_values
+    subscription, words = queue.subscription, queue.description._definition.status_values
     letters, group, status = subscription.dead_letter, queue.column("group"), queue.column("status")
     statement = sa.select(sa.func.count())
     if letters is not None and letters.table is not None:
@@ -123,8 +123,10 @@ def _dead(conn: Connection, queue: TableQueue) -> int:
             statement = statement.where(sa.column(group.name, group.type) == subscription.group)
     elif letters is not None and group is not None:
         statement = statement.where(group == letters.group)
-        if queue.description._done_condition is not None:  # another subscription may have processed the dead letters
-            statement = statement.where(~queue.description._done_condition)
+        if (
+            queue.description._definition.done_condition is not None
+        ):  # another subscription may have processed the dead letters
+            statement = statement.where(~queue.description._definition.done_condition)
     elif status is not None and words is not None and words.dead != words.done:
         statement = statement.where(*queue.mine, status == words.dead)
     else:

@@ -100,7 +100,7 @@ def first_of_group(db: SqlContext, queue: TableQueue) -> Iterator[ColumnElement[
     group, priority = queue.column("group"), queue.column("priority")
     assert group is not None
     other = queue.table.alias("rl_other")
-    same = [other.c[group.key] == group, *queue.description._unfinished(other)]
+    same = [other.c[group.key] == group, *queue.description._definition.unfinished(other)]
     earlier: ColumnElement[bool] = other.c[queue.id.key] < queue.id
     if priority is not None:
         theirs = other.c[priority.key]

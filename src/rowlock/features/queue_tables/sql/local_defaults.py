@@ -17,7 +17,7 @@ from rowlock.store.sql_context import SqlContext
 def in_declaration(db: SqlContext, subscription: Subscription[Any]) -> Iterator[str]:
     """Yield a warning for each column that is declared with such a default. This sends no query."""
     zones = db.dialect.time_zones
-    for column in subscription.table._time_columns:
+    for column in subscription.table._definition.time_columns:
         defaults = [getattr(each, "arg", None) for each in (column.server_default, column.default)]
         if any(map(zones.is_local_time, defaults)) and zones.declared_storage(column) is not Storage.INSTANT:
             yield _warning(db, subscription, column)
@@ -26,7 +26,7 @@ def in_declaration(db: SqlContext, subscription: Subscription[Any]) -> Iterator[
 def in_database(conn: Connection, db: SqlContext, subscription: Subscription[Any]) -> Iterator[str]:
     """Yield a warning for each column of the live table that gets such a default."""
     zones = db.dialect.time_zones
-    for column in subscription.table._time_columns:
+    for column in subscription.table._definition.time_columns:
         if zones.defaults_to_local_time(conn, column) and zones.storage(conn, column) is not Storage.INSTANT:
             yield _warning(db, subscription, column)
 

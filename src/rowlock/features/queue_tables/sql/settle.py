@@ -54,7 +54,7 @@ def _write(
         return
     if kind.state is State.PENDING:
         changes = _run_at_change(conn, db, queue, kind) | status_change(queue, "waiting")
-    elif queue.description._done_condition is None:
+    elif queue.description._definition.done_condition is None:
         _delete(conn, db, queue, ids)
         return
     else:
@@ -105,7 +105,7 @@ def attempt_change(queue: TableQueue, change: int) -> dict[Column[Any], Any]:
 def status_change(queue: TableQueue, state: str) -> dict[Column[Any], Any]:
     """Return the assignment that sets the status column to its value for `state`."""
     column = queue.column("status")
-    return {} if column is None else {column: getattr(queue.description._status_values, state)}
+    return {} if column is None else {column: getattr(queue.description._definition.status_values, state)}
 
 
 def claim_changes(queue: TableQueue) -> dict[Column[Any], Any]:

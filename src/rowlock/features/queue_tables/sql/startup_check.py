@@ -103,7 +103,7 @@ def _trial_statements(
     nobody = sa.false()
     read = sa.select(*queue.columns).where(*candidates.due(db, queue), nobody).order_by(*queue.order)
     yield "claim rows from", lambda: conn.execute(read.with_for_update(skip_locked=True))
-    if queue.description._done_condition is None:
+    if queue.description._definition.done_condition is None:
         yield "settle rows in", lambda: conn.execute(sa.delete(queue.table).where(nobody))
     roles = ("processed_at", "status", "run_at", "attempt", "lease")
     if same := {column: column for role in roles if (column := queue.column(role)) is not None}:

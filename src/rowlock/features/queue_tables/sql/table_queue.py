@@ -55,7 +55,7 @@ class TableQueue:
         self.claim = subscription.table.claim
         self.timing = timing
         self.fifo = subscription.fifo
-        self._roles = subscription.table._roles
+        self._roles = subscription.table._definition.roles
         self._db = db
         self._held: Collection[str] = ()
         self._in_work: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
@@ -101,7 +101,7 @@ class TableQueue:
 
     def in_utc(self, conn: Connection, db: SqlContext) -> AbstractContextManager[None]:
         """Return a block for a settlement. In a handler's transaction, Django or the handler may have set a zone."""
-        if conn.info.get(JOINED) == WHOLE and self.description._time_columns:
+        if conn.info.get(JOINED) == WHOLE and self.description._definition.time_columns:
             return db.dialect.time_zones.in_utc(conn)
         return nullcontext()
 
@@ -134,7 +134,7 @@ class TableQueue:
     @cached_property
     def open(self) -> tuple[ColumnElement[bool], ...]:
         """The conditions for this subscription's rows that are neither done nor dead."""
-        return (*self.mine, *self.description._unfinished(self.table))
+        return (*self.mine, *self.description._definition.unfinished(self.table))
 
     def _has_passed(self, db: SqlContext, role: str) -> list[ColumnElement[bool]]:
         """Return the condition that the time in this role's column has passed, if there is such a column."""
@@ -205,7 +205,7 @@ class TableQueue:
     def due_index(self) -> DueIndex:
         """The `DueIndex` that finds this table's due rows. In a FIFO, `run_at` doesn't affect the order."""
         equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
-        if (words := self.description._status_values) is not None and words.waiting == words.running:
+        if (words := self.description._definition.status_values) is not None and words.waiting == words.running:
             equal.append(self.column("status"))
         return DueIndex(
             self.id,
@@ -234,7 +234,7 @@ class TableQueue:
         payload = self.column("payload")
         if payload is not None:
             selected.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
-        elif self.subscription._takes_row:
+        elif self.subscription._definition.takes_row:
             selected += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
         return (self.id.label("rl_id"), *selected)
 
@@ -249,7 +249,7 @@ class TableQueue:
         payload = self.column("payload")
         if payload is not None:
             return _decoded_payload(conn, payload, row.rl_payload)
-        if not self.subscription._takes_row:
+        if not self.subscription._definition.takes_row:
             return None
         first = len(self.columns) - len(self.table.c)
         return dict(zip((column.name for column in self.table.c), row[first:], strict=True))
@@ -264,7 +264,7 @@ class TableQueue:
         """
         mutex_keys: list[tuple[Column[Any], ...]] = []
         if isinstance(self.claim, AdvisoryLock):
-            mutex_keys.append(self.description._key_columns)
+            mutex_keys.append(self.description._definition.key_columns)
         partition, group = self.column("partition"), self.column("group")
         if partition is not None:
             mutex_keys.append((partition,))

@@ -38,7 +38,7 @@ def _is_readable(conn: Connection, queue: TableQueue, row: Any) -> bool:
     if isinstance(row, Unreadable):
         return False
     try:
-        queue.subscription._read_payload(queue.payload_of(conn, row))
+        queue.subscription._definition.read_payload(queue.payload_of(conn, row))
     except Exception:  # noqa: BLE001 - this runs the user's column types and validators
         return False
     return True
