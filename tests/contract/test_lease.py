@@ -440,7 +440,7 @@ def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Eng
         with engine.begin() as connection:
             connection.execute(schema.job.update().where(schema.job.c.id == changed).values(**new))
 
-    words = "BEGIN IMMEDIATE" if jobs.db.dialect.one_writer else "FOR UPDATE"
+    words = "FOR UPDATE" if jobs.db.dialect.has_server else "BEGIN IMMEDIATE"
     with just_before(jobs, words, change) as seen:
         moved = jobs.rescue() if step == "rescue" else jobs.fail_exhausted()
     assert len(seen) == 1

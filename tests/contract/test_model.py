@@ -369,7 +369,7 @@ class Machine(RuleBasedStateMachine):
         self.jobs.change(id_, max_attempts=most, handed_back=handed_back)
         self.model.records[id_].most, self.model.records[id_].handed_back = most, handed_back
 
-    @precondition(lambda self: not self.model.locked and not self.jobs.db.dialect.one_writer)
+    @precondition(lambda self: not self.model.locked and self.jobs.db.dialect.has_server)
     @rule(number=some)
     def lock(self, number: int) -> None:
         if (id_ := self.pick(number, "pending", "running", "blocked")) is not None:

@@ -341,7 +341,7 @@ def test_bulk_settlement_uses_one_statement_per_outcome(jobs: JobTable) -> None:
     ]
     with statements(jobs.db.engine()) as sent:
         assert jobs.db.run(settle, batch) == [SETTLED] * 150
-    if jobs.db.dialect.one_writer:
+    if not jobs.db.dialect.has_server:
         assert sum(statement.startswith("BEGIN") for statement in sent) == 1
         assert sum(statement.startswith("COMMIT") for statement in sent) == 1
     else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -53,6 +53,8 @@ class Holds:
         self.harness = SlotsHarness(jobs, db=self.db, slots=8)
         db, source = cast("Any", self.db), JobLeases(self.harness.registry.source("default"))
         self.kept = RenewedLeases(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
+        self.db.dialect.has_server = True
+        self.kept._stay_connected = AsyncMock()  # a scripted database has no connection
 
     async def begin(self, *ages: float, leases_s: tuple[int, ...] = ()) -> list[Any]:
         leases_s = leases_s or (60,) * len(ages)
@@ -274,7 +276,7 @@ async def test_progress_that_cannot_be_written_holds_up_no_renewal() -> None:
 async def test_after_a_stall_a_round_only_renews_and_does_so_early(one_writer: bool) -> None:
     """contract: L4, P2"""
     holds = Holds()
-    holds.db.dialect.one_writer = one_writer
+    holds.db.dialect.has_server = not one_writer
     young, older, due = await holds.begin(2.0, 11.0, 25.0)
     holds.db.answers["renew_quickly"] = lambda _: Renewal({young.id, older.id}, set(), set())
     holds.kept._attachments = AttachmentBuffer()

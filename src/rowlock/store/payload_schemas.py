@@ -82,7 +82,7 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
     """
     if schemas.keys() <= db.payload_schemas.keys() or monotonic() < db.save_schemas_after:
         return
-    if caller is not None and db.dialect.one_writer:
+    if caller is not None and not db.dialect.has_server:
         yield from _save_in_transaction(db, schemas, caller)
         return
     try:

@@ -297,14 +297,14 @@ def begin_writing(conn: Connection, db: SqlContext) -> None:
     sqlite3 sends BEGIN only before the first write. Until then, others can change what the caller has read, and
     releasing a savepoint would commit.
     """
-    if db.dialect.one_writer:
+    if not db.dialect.has_server:
         conn.exec_driver_sql("UPDATE rowlock_meta SET value = value WHERE name = ''")  # matches no row
 
 
 @contextmanager
 def savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
     """Keep the open transaction usable if a statement of the block fails."""
-    if db.dialect.one_writer:  # SQLite rolls back only the failed statement, and RELEASE may commit
+    if not db.dialect.has_server:  # SQLite rolls back only the failed statement, and RELEASE may commit
         yield
         return
     conn.exec_driver_sql("SAVEPOINT rowlock_step")

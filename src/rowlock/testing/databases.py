@@ -150,7 +150,7 @@ class ConnectionDatabase(Database):
                 "The connection is in autocommit mode, so it has no transaction to roll back. Turn autocommit off, or "
                 "pass engine= instead."
             )
-        if self.dialect.one_writer and not begun:
+        if not self.dialect.has_server and not begun:
             # Begin explicitly. The SQLite driver only begins at the first write, so an earlier savepoint would become a
             # separate transaction.
             connection.exec_driver_sql("BEGIN")

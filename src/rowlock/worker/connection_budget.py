@@ -48,7 +48,7 @@ def _budget(app: AppView, db: Database, queues: Collection[str], consumers: Sequ
     held = {f"queue {queue!r}": slots_of(app, queue) for queue in sorted(queues) if queue in transactional}
     for consumer in consumers:
         held.update(consumer.connections)
-    if db.dialect.one_writer and held:  # one handler writes at a time
+    if not db.dialect.has_server and held:  # one handler writes at a time
         held = {"the handler that writes": 1}
     return ConnectionBudget(held, sum(len(each.slots) for each in consumers))
 

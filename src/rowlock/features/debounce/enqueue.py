@@ -46,7 +46,7 @@ class AppendCalls:
         rows = [self._row(call, enqueued) for call, enqueued in calls]
         sql.append(conn, rows)
         sql.hold_jobs(conn, db, [enqueued.id for request, enqueued in jobs if request.debounce_ms and enqueued.created])
-        if db.dialect.one_writer or db.in_transaction(conn):
+        if not db.dialect.has_server or db.in_transaction(conn):
             self._merge(
                 conn, {job.id: call for call, job in calls if job.state is State.PENDING and not job.created}, now
             )
@@ -55,7 +55,7 @@ class AppendCalls:
 
     def _merge(self, conn: Connection, calls: dict[int, DebouncedCall], now: datetime) -> None:
         """Merge these calls into the pending jobs that already had their keys. `calls` is keyed by job id."""
-        if not self._db.dialect.one_writer:
+        if self._db.dialect.has_server:
             # Leave jobs past their `debounce_max` to a worker. Workers skip locked rows, so a steady stream of
             # enqueues could keep such a job from starting.
             jobs = sql.jobs_of(conn, self._db, calls)

@@ -189,7 +189,7 @@ class Merge:
 
 def merge_all(conn: Connection, db: SqlContext) -> None:
     """Merge all new calls into their pending jobs now, instead of waiting for a worker to do so."""
-    if not db.dialect.one_writer and (key_hashes := sql.new_keys(conn)):
+    if db.dialect.has_server and (key_hashes := sql.new_keys(conn)):
         with db.transaction(conn):
             Merge(conn, db, database_now(conn, db)).run(key_hashes)
 

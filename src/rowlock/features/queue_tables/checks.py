@@ -63,7 +63,7 @@ def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iter
 
 def _refused_form(claim: Form | None, db: Database) -> str | None:
     """Return why the database doesn't support this claim strategy, or None if it does."""
-    if isinstance(claim, RowLock) and not db.dialect.row_locks:
+    if isinstance(claim, RowLock) and not db.dialect.has_server:
         return f"{db.dialect.label} has no row locks. Use claim=Lease(…) or AdvisoryLock(…)."
     if isinstance(claim, AdvisoryLock) and db.pooler_declared:
         return (

@@ -115,7 +115,7 @@ def remove(
 
 def hold(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
     """Lock the rows that still match the policy's filters, skipping locked rows. Return their keys."""
-    if db.dialect.one_writer:  # the transaction already holds SQLite's write lock
+    if not db.dialect.has_server:  # the transaction already holds SQLite's write lock
         return list(keys)
     still = [*subject.branches[branch], *subject.when]
     statement = sa.select(*subject.keys).where(*subject.these(db, keys, still)).with_for_update(skip_locked=True)
@@ -173,7 +173,7 @@ PAGES = 200
 
 def reclaim(conn: Connection, db: SqlContext) -> tuple[int, bool]:
     """Give unused pages back to the file system. Return how many bytes, and whether there are more."""
-    if not db.dialect.one_writer:
+    if db.dialect.has_server:
         return 0, False
     with db.transaction(conn):
         return db.dialect.time_columns.reclaim(conn, PAGES)

@@ -275,7 +275,7 @@ class Sweep:
     def _ends_the_sweep(self, error: DBAPIError) -> bool:
         """Whether the error affects all tables: a database outage, or a timeout on SQLite's write lock."""
         dialect = self._db.dialect
-        return is_outage(self._db, error) or (dialect.one_writer and dialect.errors.is_lock_timeout(error))
+        return is_outage(self._db, error) or (not dialect.has_server and dialect.errors.is_lock_timeout(error))
 
     def _record_error(self, scan: Scan, what: str) -> None:
         self._errors[f"table {scan.subject.name!r} of database {self._db.name!r} {what}"] += 1

@@ -369,7 +369,7 @@ def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> No
                 cases = " ".join([f"WHEN {id} THEN '{' '.join(jobs)}'" for id, jobs in zip(ids, runs, strict=True)])
                 newest = max(int(jobs[0]) for jobs in runs)
                 changes += f", last_run_at = :run_at, max_job_id = {newest}, recent_ids = CASE id {cases} END"
-            hint = db.dialect.index_hints.by_id if db.dialect.row_locks else ""
+            hint = db.dialect.index_hints.by_id if db.dialect.has_server else ""
             conn.execute(
                 uncached(f"UPDATE rowlock_schedule {hint} SET {changes} WHERE id IN ({','.join(ids)})"),
                 {"cursor_at": cursor_at, "next_at": next_at, "run_at": last_run_at},

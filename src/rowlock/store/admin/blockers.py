@@ -30,7 +30,7 @@ class Blocker(NamedTuple):
 
 def blocker_of(conn: Connection, db: SqlContext, id: int, *, is_limited: bool) -> Blocker | None:
     """Return what holds a job back for longer than the lock timeout. A working claim holds its locks only briefly."""
-    if not db.dialect.row_locks:
+    if not db.dialect.has_server:
         return None
     lock_row = uncached(f"SELECT id FROM rowlock_job WHERE id = {id} FOR UPDATE")
     for has_row, lock in (True, lambda: conn.execute(lock_row)), (False, lambda: db.take_limit_lock(conn)):

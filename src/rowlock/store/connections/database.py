@@ -120,7 +120,7 @@ class Database(SqlContext):
     @property
     def holds_by_session(self) -> bool:
         """Whether a session can claim individual rows, with row locks or advisory locks."""
-        return self.dialect.row_locks
+        return self.dialect.has_server
 
     def per_process(self, create: Callable[[Database], T]) -> T:
         """Return `create(self)`, cached per process. Features use this for state that a fork must not inherit."""
@@ -140,7 +140,7 @@ class Database(SqlContext):
     @property
     def writes_alone(self) -> bool:
         """Whether a handler's transaction blocks all other writers, including lease renewal (SQLite)."""
-        return self.dialect.one_writer
+        return not self.dialect.has_server
 
     def application_offsets(self, moments: Sequence[datetime]) -> Offsets:
         """Return the UTC offsets that the application's local times can have at these moments.
@@ -230,7 +230,7 @@ class Database(SqlContext):
 
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         with translated(self):
-            if self.dialect.one_writer:
+            if not self.dialect.has_server:
                 if kind is Kind.CONCURRENT_READ:
                     return await asyncio.to_thread(self.run, function, *args, **kwargs)
                 while True:
@@ -275,7 +275,7 @@ class Database(SqlContext):
                 return function(conn, self, *args, **kwargs)
         except BaseException as error:
             # On SQLite, an interrupt's traceback can keep an unread cursor, and with it the write lock.
-            may_hold = self.dialect.one_writer and not isinstance(error, RowlockError)
+            may_hold = not self.dialect.has_server and not isinstance(error, RowlockError)
             if not isinstance(error, Exception) or (may_hold and interrupt_in(error, conn.dialect)):
                 if not conn.invalidated:
                     abort(conn)

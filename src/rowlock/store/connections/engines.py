@@ -254,7 +254,7 @@ def _listen(engine: Engine, db: SqlContext, rules: PoolRules, *, given: bool) ->
         dbapi_connection.commit()  # commit the settings that the application's `connect` listeners made
         # Set this on the DBAPI connection. With an execution option, SQLAlchemy would restore the engine's isolation
         # level at every checkin (C7). On SQLite, the `begin` listener sends BEGIN.
-        has_transactions = for_handlers and not db.dialect.one_writer
+        has_transactions = for_handlers and db.dialect.has_server
         engine.dialect.set_isolation_level(dbapi_connection, "READ COMMITTED" if has_transactions else "AUTOCOMMIT")
         db.use_server_dialect(DIALECTS[_server_kind(engine, db, dbapi_connection)])
         if for_handlers:
@@ -278,7 +278,7 @@ def _listen(engine: Engine, db: SqlContext, rules: PoolRules, *, given: bool) ->
     event.listen(engine, "connect", connected, insert=not given)
     if given and engine.driver == NEEDS_SESSION:
         event.listen(engine, "connect", detect_pooler, insert=True)
-    if for_handlers and db.dialect.one_writer:  # sqlite3 would delay BEGIN until the first write
+    if for_handlers and not db.dialect.has_server:  # sqlite3 would delay BEGIN until the first write
         event.listen(engine, "begin", begin)
 
 

@@ -94,7 +94,7 @@ class HandlerTransaction:
     @property
     def blocks_other_writers(self) -> bool:
         """Whether this transaction blocks all other writers (SQLite)."""
-        return self.db.dialect.one_writer
+        return not self.db.dialect.has_server
 
     # --- for the handler ----------------------------------------------------------------------------------
 

@@ -114,7 +114,7 @@ class WriterThread:
                 if conn is not None:
                     _discard(conn)
                 conn = None
-            if self._db.dialect.one_writer and tasks[0].kind is not Kind.READ:
+            if not self._db.dialect.has_server and tasks[0].kind is not Kind.READ:
                 self._yield_to_writers(began)
         if conn is not None:
             conn.close()
@@ -133,7 +133,7 @@ class WriterThread:
         if first is None:
             return [], False
         tasks = [first]
-        most = MAX_TOGETHER if self._db.dialect.one_writer and first.kind is not Kind.READ else 1
+        most = MAX_TOGETHER if not self._db.dialect.has_server and first.kind is not Kind.READ else 1
         while len(tasks) < most:
             try:
                 following = self._queue.get_nowait()

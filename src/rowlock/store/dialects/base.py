@@ -56,10 +56,11 @@ class Dialect(ABC):
     label: ClassVar[str]
     max_batch: ClassVar[int]
     """Max job ids per statement."""
-    one_writer: ClassVar[bool] = False
-    """Whether the database allows only one write transaction at a time (SQLite)."""
     has_server: ClassVar[bool] = True
-    """Whether the database is behind a socket and has a clock of its own. SQLite is a file that this process opens."""
+    """Whether the database is behind a socket, and has its own clock, row locks and SKIP LOCKED.
+
+    SQLite has none of these. It is a file that this process opens, and allows only one write transaction at a time.
+    """
     begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
     """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
@@ -76,8 +77,6 @@ class Dialect(ABC):
     ordered_index: ClassVar[OrderedIndex] = OrderedIndex(
         "lock_name", IS_ORDERED, same_lock="o.lock_name BETWEEN t.lock_name AND t.lock_name"
     )
-    row_locks: ClassVar[bool] = True
-    """Whether the database has row locks and SKIP LOCKED."""
 
     connector: ConnectorHooks
     enqueue: EnqueueHooks

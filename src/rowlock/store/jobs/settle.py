@@ -171,7 +171,7 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
     kinds = _values_by_kind(db, settlements)
     done: set[int] = set()
     # Commits are SQLite's bottleneck, so use one transaction for all kinds.
-    shares_commit = len(kinds) > 1 and db.dialect.one_writer
+    shares_commit = len(kinds) > 1 and not db.dialect.has_server
     with db.transaction(conn) if shares_commit else nullcontext():
         for kind, records in kinds.items():
             assignments = _assignments(db.dialect, kind)

@@ -76,7 +76,7 @@ class Migration:
     def _run_next(self, conn: Connection, db: SqlContext) -> str | None:
         """Run the next step or chunk, and return the recorded progress. Return None if it was done already."""
         # SQLite has no session lock. There, this transaction keeps two processes from doing the same step.
-        with db.transaction(conn) if db.dialect.one_writer else nullcontext():
+        with nullcontext() if db.dialect.has_server else db.transaction(conn):
             progress = meta.read(conn, db).get(self.key)
             if progress == meta.DONE:
                 return None

@@ -22,7 +22,7 @@ def lock_rows(
     conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip, guards: list[Any]
 ) -> list[Any]:
     """Lock at most `limit` due rows, one per FIFO group. Append the group locks taken to `guards`."""
-    if not queue.fifo or db.dialect.one_writer:
+    if not queue.fifo or not db.dialect.has_server:
         return candidates.lock_due(conn, db, queue, limit, skip)
     taken: list[Any] = []
     for candidate in candidates.candidates(conn, db, queue, skip, more=limit):

@@ -66,7 +66,7 @@ class LeasedRows:
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due rows and count their attempts, in one transaction."""
         # Poll first, so that an idle worker doesn't take SQLite's write lock (C7).
-        if db.dialect.one_writer and not db.in_transaction(conn) and not self.peek(conn, db).due:
+        if not db.dialect.has_server and not db.in_transaction(conn) and not self.peek(conn, db).due:
             return []
         return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 

@@ -43,13 +43,11 @@ class SQLite(Dialect):
     before_colon: ClassVar[str] = "substr({0}, 1, instr({0} || ':', ':') - 1)"
     max_batch: ClassVar[int] = 500
     version_hint: ClassVar[str] = "INDEXED BY rowlock_job_version"
-    one_writer: ClassVar[bool] = True
     has_server: ClassVar[bool] = False
     begin: ClassVar[str] = "BEGIN IMMEDIATE"
     time_zones: ClassVar[TimeZones] = TimeZones()
     time_columns: ClassVar[TimeColumns] = SQLiteTimeColumns(time_zones)
     index_hints: ClassVar[IndexHints] = IndexHints(by_id="NOT INDEXED", repeats=True)
-    row_locks: ClassVar[bool] = False
 
     def __init__(self) -> None:
         self.connector = SQLiteConnector(self)
