@@ -85,7 +85,7 @@ $(VENV)/.compiled: $(VENV)/.installed
 
 PACKAGES_demo = --editable .
 PACKAGES_demo-web = --editable '.[web]'
-PACKAGES_docs = zensical==0.1.6 mkdocstrings-python==2.0.11 markdownify ruff
+PACKAGES_docs = zensical==0.1.6 mkdocstrings-python==2.0.11 markdownify
 PACKAGES_dist = uv twine 'readme-renderer[md]'
 
 .venvs/%/.installed: pyproject.toml requirements-dev.txt .ci/venv Makefile
@@ -208,7 +208,7 @@ demo: .venvs/demo$(WEB)/.installed
 	@$(<D)/bin/python -m rowlock demo $(ARTICLES) --output demo-out $(ARGS)
 
 docs: .venvs/docs/.installed
-	PATH="$(abspath $(<D)/bin):$$PATH" $(<D)/bin/zensical build --clean --strict
+	$(<D)/bin/zensical build --clean --strict
 	$(<D)/bin/python .ci/site
 
 ONLY := dashboard demo

@@ -40,13 +40,17 @@ markdown_extensions:
 plugins:
   - search # docs/assets/search.js ranks its sections
   - mkdocstrings:
+      custom_templates: .ci/api-templates
       handlers:
         python:
           paths: [src]
           options:
+            annotations_path: source
+            docstring_section_style: list
             filters: ["!^_"]
             heading_level: 3
             inherited_members: true
+            line_length: 10000 # no formatter: signature.html.jinja breaks the lines
             members_order: source
             merge_init_into_class: true
             separate_signature: true
@@ -54,10 +58,11 @@ plugins:
             show_if_no_docstring: true
             show_attribute_values: false
             show_overloads: false
-            show_root_full_path: false
+            show_root_full_path: true
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
+            signature_crossrefs: true
 nav:
   - Home: index.md
   - Tutorial:
@@ -137,9 +142,25 @@ nav:
       - Commands: reference/cli.md
       - Errors: reference/errors.md
       - SQL tables: reference/tables.md
-      - Python API: reference/api.md
-      - Types and exceptions: reference/api-types.md
-      - Test kit and integrations: reference/api-extras.md
+      - Python API:
+          - Overview: reference/api.md
+          - Application: reference/api/app.md
+          - Declaring jobs: reference/api/jobs.md
+          - Enqueueing and results: reference/api/enqueue.md
+          - Context and outcomes: reference/api/context.md
+          - Workflows and sagas: reference/api/workflows.md
+          - Batches: reference/api/batches.md
+          - Schedules: reference/api/schedules.md
+          - Queues and limits: reference/api/queues.md
+          - Queue tables: reference/api/queue-tables.md
+          - Workers and hooks: reference/api/workers.md
+          - Stored jobs: reference/api/stored-jobs.md
+          - Monitoring: reference/api/monitoring.md
+          - Retention: reference/api/retention.md
+          - Exceptions: reference/api/exceptions.md
+          - Test kit: reference/api/test-kit.md
+          - Integrations: reference/api/integrations.md
+          - Adapters: reference/api/adapters.md
   - Is it for me?:
       - Compared with others: is-it-for-me/comparison.md
       - Performance: is-it-for-me/performance.md

@@ -1,10 +1,12 @@
 // The site's search. The theme's dialog starts this worker, and sends it the sections of search.json and each query.
 // It ranks with BM25F (Robertson and Zaragoza, "The Probabilistic Relevance Framework", 2009), so no word has to match.
+// The entries of the API reference are found by their names instead, because a thousand short headings would outrank the guides.
 // contributing/site.md says how to measure a change.
 "use strict";
 
 const LOAD = 0, READY = 1, QUERY = 2, RESULT = 3; // the theme's messages
 const MAX_HITS = 20;
+const LEADING_HITS = 3; // of the guides before the API's entries, or the other way round
 const SATURATION = 5; // BM25's k1
 const RARITY = 0.5; // the exponent of its IDF. In so few pages, the rarest words of a question are seldom its subject
 // `links` has the texts of all links to a section. They describe it in other words than its own.
@@ -24,7 +26,7 @@ const GUESS = 0.5; // a completed or corrected word
 const WHOLE_PAGE = 0.4; // the match of the section's page
 const SAME_PAGE = 0.9; // each further hit of a page
 const BACKGROUND = 0.75; // a page of these parts of the menu. It mentions many subjects that a guide explains
-const BACKGROUND_PARTS = ["Switch to Rowlock", "Is it for me?", "SQL tables"];
+const BACKGROUND_PARTS = ["Switch to Rowlock", "Is it for me?", "SQL tables", "Python API"];
 
 const STOP_WORDS = new Set(
   `a ability able about above actually all allow also am an and any anyone anything are as at be because been being best better but
@@ -185,17 +187,57 @@ class Search {
     return hits
       .sort(best)
       .slice(0, MAX_HITS)
-      .map(({ id }) => ({ id, matches: [match(id, "title"), match(id, "text")] }));
+      .map(({ id }) => ({ id: this.sections[id].id, matches: [match(id, "title"), match(id, "text")] }));
   }
 }
 
-let search;
+// How well an entry of the API reference fits a name, best first.
+const WITH_OWNER = 0, EXACT = 1, SIMILAR = 2, MENTIONED = 3, UNRELATED = 4;
+
+// Returns whether a word can only be code: `cancel_after`, `ctx.step` and `JobGroup`, but not "retry" or "Retry".
+const isCode = (word) => /_|\w\.\w|[a-z][A-Z]/.test(word);
+
+function fitOf(entry, typed) {
+  const [name, owner] = entry.name.split(".").reverse();
+  const [typedName, typedOwner] = typed.replace(/^ctx\./, "Context.").split(".").reverse();
+  // The end is enough, because `app.jobs` is a `StoredJobs`.
+  const isOwner = typedOwner && owner.toLowerCase().endsWith(typedOwner.toLowerCase());
+  if (name === typedName && isOwner) return WITH_OWNER;
+  if (name === typedName && isCode(name)) return EXACT;
+  if (name.toLowerCase() === typedName.toLowerCase()) return SIMILAR;
+  if ((isOwner || isCode(typedName)) && name.startsWith(typedName)) return SIMILAR;
+  return typedName.includes("_") && entry.text.includes(typedName) ? MENTIONED : UNRELATED;
+}
+
+// Returns the hits of the guides together with the API's entries. These come first only if the query is one name, written as code.
+function withEntries(guides, entries, query) {
+  const words = query.match(/\w+(?:\.\w+)*/g) ?? [];
+  const names = words.length === 1 ? words : words.filter(isCode);
+  const found = entries
+    .map((entry) => ({ id: entry.id, depth: entry.title.split(".").length, fit: Math.min(...names.map((name) => fitOf(entry, name))) }))
+    .filter(({ fit }) => fit < UNRELATED)
+    .sort((a, b) => a.fit - b.fit || a.depth - b.depth) // a class before a member of the same name
+    .slice(0, MAX_HITS / 2);
+  const leading = words.length === 1 ? found.slice(0, LEADING_HITS).filter(({ fit }) => fit <= EXACT) : [];
+  const unmarked = (field) => ({ field, value: { highlight: { ranges: [] } } });
+  const hitOf = ({ id }) => ({ id, matches: [unmarked("title"), unmarked("text")] });
+  return [
+    ...leading.map(hitOf),
+    ...guides.slice(0, LEADING_HITS),
+    ...found.slice(leading.length).map(hitOf),
+    ...guides.slice(LEADING_HITS),
+  ].slice(0, MAX_HITS);
+}
+
+let search, entries;
 self.onmessage = ({ data: { type, data } }) => {
   if (type === LOAD) {
-    search = new Search(data.items);
+    const sections = data.items.map((section, id) => ({ ...section, id }));
+    search = new Search(sections.filter(({ name }) => !name));
+    entries = sections.filter(({ name }) => name);
     self.postMessage({ type: READY });
   } else if (type === QUERY) {
-    const items = search.find(data.input);
+    const items = withEntries(search.find(data.input), entries, data.input);
     self.postMessage({ type: RESULT, data: { items, pagination: { total: items.length } } });
   }
 };

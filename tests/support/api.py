@@ -43,12 +43,20 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def reference() -> dict[str, list[str] | None]:
-    """Return the path of each `:::` entry of the API reference, with its `members` if it lists them."""
-    text = "".join(page.read_text(encoding="utf-8") for page in sorted(ROOT.glob("docs/reference/api*.md")))
+    """Return the path of each `:::` entry of the API reference, with its `members` if it lists them.
+
+    A member with an entry of its own, such as `rowlock.App.schedule`, counts among the `members` of its class.
+    """
+    text = "".join(page.read_text(encoding="utf-8") for page in sorted(ROOT.glob("docs/reference/api/*.md")))
     entries = {}
     for path, options in re.findall(r"^::: (\S+)\n((?: .*\n)*)", text, re.MULTILINE):
         listed = re.search(r"members:\s*\[(.*?)\]", options, re.DOTALL)
         entries[path] = re.findall(r"\w+", listed[1]) if listed else None
+    for path in list(entries):
+        owner, _, member = path.rpartition(".")
+        if entries.get(owner):
+            entries[owner].append(member)
+            del entries[path]
     return entries
 
 

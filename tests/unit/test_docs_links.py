@@ -41,4 +41,6 @@ def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
 def test_every_page_is_in_the_index() -> None:
     index = ROOT / "docs" / "index.md"
     named = {target for target, _ in LINK.findall(index.read_text(encoding="utf-8")) if target.endswith(".md")}
+    api = LINK.findall(prose(ROOT / "docs/reference/api.md"))  # the overview lists the API's subjects
+    named |= {f"reference/{target}" for target, _ in api if target.startswith("api/")}
     assert named == {page.relative_to(index.parent).as_posix() for page in index.parent.rglob("*.md")} - {"index.md"}

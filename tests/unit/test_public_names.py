@@ -56,7 +56,7 @@ def test_a_member_without_an_underscore_is_in_the_reference() -> None:
 
 
 def test_the_reference_hides_only_names_with_an_underscore() -> None:
-    files = [ROOT / "mkdocs.yml", *ROOT.glob("docs/reference/api*.md")]
+    files = [ROOT / "mkdocs.yml", *ROOT.glob("docs/reference/api/*.md")]
     filters = [line for file in files for line in re.findall(r"filters:.*", file.read_text(encoding="utf-8"))]
     assert filters == ['filters: ["!^_"]']
 
@@ -112,6 +112,7 @@ def test_the_version_is_that_of_the_project() -> None:
 
 def test_the_reference_has_every_name_of_the_package() -> None:
     assert {f"rowlock.{name}" for name in rowlock.__all__} <= api.reference().keys()
+    assert {f"rowlock.types.{name}" for name in types.__all__} <= api.reference().keys()
 
 
 def documented() -> Iterator[tuple[Any, str]]:

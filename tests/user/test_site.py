@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from collections.abc import Iterator
 
 import pytest
 
+from support import api
 from support.site import SITE, Reader, reader
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("site")]  # all build one folder
@@ -45,6 +47,46 @@ def visitor() -> Iterator[Reader]:
 def test_the_search_needs_neither_every_word_nor_exact_ones(visitor: Reader, query: str, page: str) -> None:
     visitor.open("")
     assert page in [hit.partition("#")[0] for hit in visitor.search(query)[:3]]
+
+
+@pytest.mark.parametrize(
+    ("query", "entry"),
+    [
+        ("cancel_after", "workflows/#rowlock.Context.cancel_after"),
+        ("enqueue_many", "enqueue/#rowlock.Job.enqueue_many"),
+        ("app.enqueue_many", "enqueue/#rowlock.App.enqueue_many"),
+        ("ctx.step", "workflows/#rowlock.Context.step"),
+        ("app.jobs.cancel()", "stored-jobs/#rowlock.types.StoredJobs.cancel"),
+        ("LeaseLost", "exceptions/#rowlock.errors.LeaseLost"),
+    ],
+)
+def test_a_name_finds_its_entry_first(visitor: Reader, query: str, entry: str) -> None:
+    visitor.open("")
+    assert visitor.search(query)[0] == f"reference/api/{entry}"
+
+
+@pytest.mark.parametrize(
+    ("query", "name"),
+    [("retry", "rowlock.Retry"), ("How do I use enqueue_many in a transaction?", "rowlock.Job.enqueue_many")],
+)
+def test_a_word_or_a_question_finds_a_guide_before_the_entry(visitor: Reader, query: str, name: str) -> None:
+    visitor.open("")
+    hits = visitor.search(query)
+    assert hits[0].startswith("guides/")
+    assert hits[3].endswith(f"#{name}")
+
+
+def test_the_search_has_every_public_name() -> None:
+    sections = json.loads((SITE / "search.json").read_text(encoding="utf-8"))["items"]
+    members = {f"{path}.{name}" for path, names in api.reference().items() for name in names or ()}
+    assert {*api.public(), *members} - {section.get("name") for section in sections} == set()
+
+
+def test_a_signature_has_one_parameter_on_a_line() -> None:
+    text = (SITE / "reference/api/workflows.md").read_text(encoding="utf-8")
+    assert "    function: Callable[P, T],\n    /,\n    *args: P.args,\n    **kwargs: P.kwargs,\n) -> T\n" in text
+    assert "wait_signal(\n    name: str,\n    signal: Signal[T],\n    *,\n    timeout: " in text
+    assert "point_of_no_return() -> None\n" in text
 
 
 def test_a_hit_shows_the_words_and_leads_to_its_section(visitor: Reader) -> None:
@@ -85,4 +127,4 @@ def test_llms_txt_leads_to_every_page_as_markdown() -> None:
         assert not re.search(r"<!-- docs:|^::: ", text, re.MULTILINE), page
         links = re.findall(r"\]\((?!https?:|#)([^)#\s]+)", re.sub(r"```.*?```|`[^`]*`", "", text, flags=re.DOTALL))
         assert [link for link in links if not ((SITE / page).parent / link).is_file()] == [], page
-    assert "Run a worker on the running event loop" in (SITE / "reference/api.md").read_text(encoding="utf-8")
+    assert "Run a worker on the running event loop" in (SITE / "reference/api/workers.md").read_text(encoding="utf-8")
