@@ -46,6 +46,7 @@ def backlog(connection: sa.Connection) -> int:
     sources = [
         f"rowlock_job WHERE {_ACTIVE} AND job NOT LIKE 'schedule.%' AND job NOT LIKE 'spot.%' AND NOT ({asleep})",
         "rowlock_signal WHERE status = 'new'",
+        "rowlock_follow_up",
         "rowlock_signal s JOIN rowlock_job j ON j.id = s.job_id WHERE s.status = 'seen' AND j.state = 'succeeded'",
         "rowlock_debounce WHERE job_names NOT LIKE '%spot.%'",
         "rowlock_batch WHERE ended_at IS NULL AND job NOT LIKE 'spot.%'",

@@ -1096,7 +1096,7 @@ def test_a_worker_cancels_no_children_of_a_parent_that_was_replayed_meanwhile(sh
     db, ids = shop.t._test_databases["default"], [parent.enqueue().id for _ in range(2)]
     shop.t.drain()
     shop.t.jobs.cancel(ids=ids)
-    found, _ = db.run(cancelling.cancelled_parents, 0)
+    found = db.run(cancelling.cancelled_parents, ids)
     shop.t.jobs.replay(ids[0])
 
     assert [db.run(cancelling.cancel_children, each, 0).is_done for each in sorted(found)] == [False, True]

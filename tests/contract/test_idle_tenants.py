@@ -155,6 +155,25 @@ def test_each_kind_of_work_is_found_in_an_idle_schema(make: Make, monkeypatch: p
         assert program.apart() == []
 
 
+# contract: V4, U11
+@SERVERS
+@pytest.mark.rest
+def test_a_cancel_reaches_the_children_in_an_idle_schema(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rowlock.worker.maintenance.tenant_poller.CYCLE_S", 0.0)
+    program = make(2)
+    jobs = program.app.jobs
+
+    @program.app.job(name="flow")
+    def flow(ctx: Context) -> None:
+        ctx.child("note", program.note.using(delay="1d").prepare("child"))
+
+    with program.app.worker_thread(), program.app.in_schema(program.names[1]):
+        parent = flow.enqueue()
+        wait_until(lambda: len(jobs.list(state="pending").items) == 2)
+        jobs.cancel(parent.id)
+        wait_until(lambda: len(jobs.list(state="cancelled").items) == 2)
+
+
 # contract: V4
 @POSTGRESQL
 def test_a_worker_announces_itself_where_something_waits(make: Make) -> None:

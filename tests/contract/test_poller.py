@@ -143,7 +143,7 @@ async def test_each_service_gets_its_work_from_the_poller(
     async with program.worker():
         await program.until_idle()
         names = {"claim:default", "rescuer", "batches", "expirer", "scheduler", "debouncer", "waker", "compensator"}
-        names.add("releaser")
+        names |= {"releaser", "follow-ups"}
         await wait_until_async(lambda: names <= {service.health.beat.name for service in skipped})
         later = web.note.using(delay="1d", priority=1)
         web.change(later.enqueue("rescued"), state="running", lease_expires_at=LONG_AGO, run_at=LONG_AGO)

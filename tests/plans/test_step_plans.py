@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from rowlock.features.steps.cancelling import cancelled_parents
 from rowlock.features.steps.inspection import stuck_waits
 from rowlock.features.steps.positions import count_positions
-from rowlock.features.steps.waking import wake
+from rowlock.features.steps.waking import find_unread_of, wake
 from rowlock.model.settlement import Phase, State
 from rowlock.store import schema
 from rowlock.store.admin.records import Filter, list_
@@ -32,6 +33,8 @@ QUERIES: dict[str, Callable[[sa.Connection, Any], object]] = {
     "stuck": lambda conn, db: list(stuck_waits(conn, db)),
     "held up": lambda conn, db: held_up_by_descendant(conn, db, range(1, 201)),
     "wake": wake,
+    "cancelled": lambda conn, db: cancelled_parents(conn, db, [1, JOBS - 1]),
+    "unread": lambda conn, db: find_unread_of(conn, db, [1, JOBS - 1]),
 }
 
 
@@ -66,3 +69,4 @@ def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dial
 
     costs = {name: table.db.run(cost, name) for name in QUERIES}
     assert max(costs.values()) <= 25 * JOBS, costs
+    assert max(costs["cancelled"], costs["unread"]) <= JOBS / 8, costs

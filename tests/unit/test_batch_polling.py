@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,7 +15,7 @@ from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.scripted import ScriptedDatabase
 
 
-async def test_the_first_check_is_immediate_and_slow_ones_run_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_a_large_batch_waits_between_two_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: P3, K3
     now, scans = [0.0], list[int]()
 
@@ -28,12 +28,20 @@ async def test_the_first_check_is_immediate_and_slow_ones_run_less_often(monkeyp
     events, meter = Events(Hooks()), object()
     guard = ServiceHealth(Outage(db, events), Health().beat("batches"))
     finalizer: Any = closing.BatchFinalizer(db, guard, events, meter, on_enqueued=lambda _: None)  # type: ignore[arg-type]
-    loop, pauses = asyncio.get_running_loop(), list[float]()
-    for _ in range(2):
-        finalizer.check_soon(1)
-        pauses.append(finalizer._soon.when() - loop.time())
-        assert await finalizer.work() > 4
-    assert pauses[0] <= 0
-    assert pauses[1] > 0.35
+
+    async def delay_of_check(batch: int) -> float:
+        finalizer._woken = False
+        finalizer.settled(SimpleNamespace(id=1, batch_id=batch))
+        delay_s = 0 if finalizer._woken else timers.pop()
+        assert await finalizer.work() > 0
+        return delay_s
+
+    await finalizer.work()
+    timers = list[float]()
+    loop = SimpleNamespace(call_later=lambda delay_s, _wake: timers.append(delay_s))
+    monkeypatch.setattr(closing, "asyncio", SimpleNamespace(get_running_loop=lambda: loop))
+    assert {await delay_of_check(1) for _ in range(closing.SMALL_BATCH)} == {0}
+    assert await delay_of_check(1) == pytest.approx(0.4)
+    assert {await delay_of_check(batch) for batch in range(2, 22)} == {0}  # a parent's children, one after another
     await finalizer.work()
     assert scans == [0, 7]  # a check between two pages of the scan reads no other batch

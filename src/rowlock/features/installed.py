@@ -5,6 +5,7 @@ from __future__ import annotations
 from rowlock.features.batches.feature import BatchesFeature
 from rowlock.features.debounce.feature import DebounceFeature
 from rowlock.features.expiry.feature import ExpiryFeature
+from rowlock.features.follow_ups.feature import FollowUpsFeature
 from rowlock.features.order.feature import OrderFeature
 from rowlock.features.progress.feature import ProgressFeature
 from rowlock.features.queue_tables.feature import QueueTablesFeature
@@ -19,6 +20,7 @@ FEATURES: tuple[StoreFeature, ...] = (
     ProgressFeature(),
     SchedulesFeature(),
     ExpiryFeature(),
+    FollowUpsFeature(),  # so that one round of a drain passes a missed deadline on to children, which may compensate
     StepsFeature(),
     DebounceFeature(),
     BatchesFeature(),

@@ -21,8 +21,8 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, NewJobs
+from rowlock.store.jobs import follow_ups
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Claimed
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.setup.application import AppView
 
@@ -91,12 +91,8 @@ class BatchesFeature(Feature):
             context.app._meter,
             on_enqueued=context.wake,
         )
-
-        def settled(record: Claimed) -> None:
-            if record.batch_id is not None:
-                finalizer.check_soon(record.id)
-
-        context.hooks.after_settlement.append(settled)
+        context.hooks.after_settlement.append(finalizer.settled)
+        context.hooks.on_follow_up.append(finalizer.follow_up)
         return [finalizer]
 
 
@@ -109,5 +105,8 @@ class _AddMembers:
         sql.keep_open(conn, self.db, self.batch_ids)
 
     def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
+        # An existing job may end before this commits, or have ended. Then no settlement would check the batch.
+        existing = {job.id for request, job in jobs if request.batch is not None and not job.created}
+        follow_ups.add(conn, self.db, existing)
         # If a job was deduplicated, add the existing job to the batch, so that the batch waits for it.
         sql.add(conn, self.db, [(request.batch, job.id) for request, job in jobs if request.batch is not None])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from time import monotonic
 from typing import Any
 
@@ -17,6 +17,7 @@ from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
+from rowlock.worker.state.job_hooks import Query
 
 MIN_WAIT_S = 0.05
 """Jobs that fall due within this time share a poll. Otherwise every worker would poll once for each job."""
@@ -28,7 +29,7 @@ UNUSED_POLL_FACTOR = 4
 class Debouncer(Service):
     """A service that polls every `job.poll_ms`, and when the next debounced job is due.
 
-    A job can end in many ways, so each poll also checks a page of the successors, in turn.
+    A worker can crash right after the end of a job, so each poll also checks a page of the successors, in turn.
     """
 
     max_idle_pause_s = 10.0  # keep this short, because it delays debounced jobs
@@ -48,6 +49,12 @@ class Debouncer(Service):
         """Check this job's successor at the next poll, instead of when its turn comes."""
         if self._has_many_successors and record.key is not None:
             self._settled.add(record.id)
+
+    async def follow_up(self, _query: Query, job_ids: Sequence[int]) -> Collection[int]:
+        """Check these jobs' successors at the next poll, as after a settlement."""
+        if self._has_many_successors:
+            self._settled.update(job_ids)
+        return ()
 
     async def work(self) -> float:
         """Handle one page of calls. Return the seconds until the next poll, 0 if more may remain."""

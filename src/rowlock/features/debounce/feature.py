@@ -45,6 +45,7 @@ class DebounceFeature(Feature):
 
         debouncer = Debouncer(context)
         context.hooks.after_settlement.append(debouncer.settled)
+        context.hooks.on_follow_up.append(debouncer.follow_up)
         return [debouncer]
 
     @override

@@ -22,4 +22,6 @@ class OrderFeature(Feature):
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
         from rowlock.features.order.releaser import Releaser
 
-        return [Releaser(context)]
+        releaser = Releaser(context)
+        context.hooks.on_follow_up.append(releaser.follow_up)
+        return [releaser]

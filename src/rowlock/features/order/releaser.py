@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+
 from rowlock.features.order import sql
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
+from rowlock.worker.state.job_hooks import Query
 
 PASS_PAUSE_S = 2.0
 PAGE_PAUSE_S = 0.1
 
 
 class Releaser(Service):
-    """A service that checks the oldest job of every ordered lock, in passes that are 2 s apart."""
+    """A service that releases the jobs behind those that have a follow-up.
+
+    A release skips locked jobs. So it also checks the oldest job of every ordered lock, in passes that are 2 s apart.
+    """
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("releaser"))
         self._wake = context.wake
         self._after: sql.LockName = sql.START
+
+    async def follow_up(self, query: Query, job_ids: Sequence[int]) -> Collection[int]:
+        """Release the next jobs of these jobs' ordered locks."""
+        if queues := await query(self.db.arun_if_due(sql.release_behind, job_ids)):
+            self._wake(queues)
+        return ()
 
     async def work(self) -> float:
         """Check one page of locks. Return the seconds until the next."""

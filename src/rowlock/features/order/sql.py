@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
@@ -31,6 +32,17 @@ class ReleasedPage(NamedTuple):
 def any_ordered(db: SqlContext) -> str:
     """Return a probe's query that selects the current time if an ordered job is unfinished."""
     return f"SELECT {db.dialect.scan_now(db)} {turns.ordered_jobs(db)} LIMIT 1"
+
+
+def release_behind(conn: Connection, db: SqlContext, ended: Sequence[int]) -> set[str]:
+    """Release the two oldest jobs of these jobs' ordered locks. Return the queues of those that were parked."""
+    first = turns.in_line(conn, db, ended)
+    if not first:
+        return set()
+    # The oldest may be running. Then its claim has released the job that has now ended, and not the one behind that.
+    second = turns.in_line(conn, db, first.keys(), place=2)
+    with db.transaction(conn):
+        return turns.release(conn, db, {*first.values(), *second.values()})
 
 
 def release_first_jobs(conn: Connection, db: SqlContext, after: LockName) -> ReleasedPage:

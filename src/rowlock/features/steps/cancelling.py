@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps.waking import PAGE, SCAN, make_due, waiting_parents
+from rowlock.features.steps.waking import PAGE, make_due
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import CANCELS, cancel_or_request
@@ -37,17 +37,14 @@ class CancelledPage(NamedTuple):
     """False if there are more children, or if the parent was locked or has been replayed."""
 
 
-def cancelled_parents(conn: Connection, db: SqlContext, after: int) -> tuple[list[Parent], int]:
-    """Check one page of waiting parents. Return the cancelled ones, and the next `after`, which is 0 at the end."""
-    page = f"{waiting_parents(db)} AND s.job_id > :after"
-    bound = text(f"SELECT s.job_id FROM {page} ORDER BY s.job_id LIMIT 1 OFFSET {SCAN - 1}")
-    last: int | None = conn.execute(bound, {"after": after}).scalar()
-    statement = (
-        f"SELECT s.job_id, s.batch_id FROM {page} {'' if last is None else 'AND s.job_id <= :last'}"
-        " AND s.batch_id IS NOT NULL AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"
-    )
-    rows = fetch(conn, text(statement), {"after": after, "last": last})
-    return [Parent(row.job_id, row.batch_id) for row in rows], last or 0
+def cancelled_parents(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[Parent]:
+    """Return those of these jobs that are cancelled, once for each batch of children that they still wait for."""
+    # Select the status. In the WHERE clause, it could make the optimizer read all waiting steps.
+    statement = f"""
+SELECT s.job_id, s.batch_id, s.status FROM rowlock_step s WHERE s.job_id {db.dialect.in_ids(ids)}
+   AND s.kind = 'children' AND (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) = 'cancelled'"""
+    steps = fetch(conn, uncached(statement))
+    return [Parent(step.job_id, step.batch_id) for step in steps if step.status == "waiting" and step.batch_id]
 
 
 # This leaves out a child that another batch waits for, unless the parent of that batch has given up, too.

@@ -25,6 +25,7 @@ from rowlock.store.admin.replay import Replay
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import of_call
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import follow_ups
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.enqueue import check_order, write_in_transaction
 from rowlock.store.jobs.sagas import IS_CLOSED
@@ -140,6 +141,10 @@ def wait_again(conn: Connection, db: Database, parent: Claimed, step: Checkpoint
         reopen(conn, step.batch)
         if replay is not None:
             replay_failed(conn, db, step.batch, replay, (State.DEAD, State.CANCELLED))
+        # If no child runs again, no settlement ends the batch. The follow-up of any member does.
+        member = schema.batch_job.c
+        any_member = select(member.job_id).where(member.batch_id == step.batch).order_by(member.job_id).limit(1)
+        follow_ups.add(conn, db, conn.scalars(any_member).all())
         sql.save(conn, db, parent, step)
 
 

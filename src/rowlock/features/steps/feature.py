@@ -129,6 +129,9 @@ class StepsFeature(Feature):
         from rowlock.features.steps.compensator import Compensator
         from rowlock.features.steps.waker import Waker
 
+        waker = Waker(context)
+        context.hooks.after_settlement.append(waker.settled)
+        context.hooks.on_follow_up.append(waker.follow_up)
         compensator = Compensator(context)
         context.hooks.after_settlement.append(compensator.settled)
-        return [Waker(context), compensator]
+        return [waker, compensator]

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from rowlock.features.steps import cancelling, sql, waking
+from rowlock.model.batched import batched
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import Probe
+from rowlock.store.types import Claimed
 from rowlock.store.wakeups import THROTTLED_S
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
+from rowlock.worker.state.job_hooks import Query
 
 SCAN_EVERY_S = 5.0
-"""The interval between two pages of the scan for cancelled parents and unread signals."""
+"""The interval between two pages of the scan for unread signals."""
 
 
 class Waker(Service):
@@ -24,7 +27,10 @@ class Waker(Service):
         super().__init__(context.db, context.health("waker"))
         self._context = context
         self._scan_at = monotonic() + SCAN_EVERY_S
-        self._after = self._after_signal = 0
+        self._after_signal = 0
+        self._has_many_signals = False
+        """Whether the scan needs more than one page."""
+        self._may_have_ended: set[int] = set()
         self._throttled_until = float("-inf")
 
     def notified(self, queues: Collection[str]) -> None:
@@ -33,16 +39,38 @@ class Waker(Service):
             self._throttled_until = monotonic() + THROTTLED_S
             self.wake()
 
+    def settled(self, record: Claimed) -> None:
+        """Check this job's unread signals with the scan's next page, instead of when their turn comes."""
+        if self._has_many_signals:
+            self._may_have_ended.add(record.id)
+
+    async def follow_up(self, query: Query, job_ids: Sequence[int]) -> set[int]:
+        """Cancel the children of those of these jobs that are cancelled. Return the jobs that were locked."""
+        if self._has_many_signals:
+            self._may_have_ended.update(job_ids)
+        locked: set[int] = set()
+        for parent in await query(self.db.aread(cancelling.cancelled_parents, job_ids)):
+            page = cancelling.CancelledPage(0, is_done=False)
+            while page.after is not None:
+                page = await query(self.db.arun(cancelling.cancel_children, parent, page.after))
+            if not page.is_done:
+                locked.add(parent.id)
+        return locked
+
     def probe(self) -> Probe:
-        """Return the queries for new signals, and for waiting parents and seen signals if their scan is due."""
-        scan = (waking.any_waiting_parent, waking.any_seen_signal) if monotonic() >= self._scan_at else ()
-        return Probe([query(self.db) for query in (waking.any_new_signal, *scan)])
+        """Return the queries for new signals, and for seen signals if their scan is due."""
+        if monotonic() < self._scan_at:
+            return Probe([waking.any_new_signal(self.db)])
+        return self.resting_probe()
+
+    def skipped_round(self, polled_at: float) -> None:
+        """Note that no signal is seen, if the probe has asked for that."""
+        if polled_at >= self._scan_at:
+            self._has_many_signals = False
 
     def resting_probe(self) -> Probe:
-        """Return the queries for new signals, waiting parents and seen signals."""
-        return Probe(
-            [query(self.db) for query in (waking.any_new_signal, waking.any_waiting_parent, waking.any_seen_signal)]
-        )
+        """Return the queries for new and seen signals."""
+        return Probe([waking.any_new_signal(self.db), waking.any_seen_signal(self.db)])
 
     async def work(self) -> float:
         """Handle one page of signals. Return the seconds until the next poll, 0 if more may remain."""
@@ -52,21 +80,25 @@ class Waker(Service):
         has_more = await self._wake()
         if monotonic() >= self._scan_at:
             has_more |= await self._find_unread()
-            # After a cancel, go on at once: the children can be parents, too.
-            self._scan_at = monotonic() + (0.0 if await self._scan() else SCAN_EVERY_S)
+            self._scan_at = monotonic() + SCAN_EVERY_S
         return 0.0 if has_more else pause_s
 
     async def catch_up(self) -> None:
-        """Handle all cancelled parents, and all new and unread signals."""
-        while await self._scan() or self._after:
-            pass
+        """Handle all new and unread signals."""
         while await self._find_unread() or self._after_signal:
             pass
         while await self._wake():
             pass
 
     async def _find_unread(self) -> bool:
-        found, self._after_signal = await self.query(self.db.arun_if_due(waking.find_unread, self._after_signal))
+        found, following = await self.query(self.db.arun_if_due(waking.find_unread, self._after_signal))
+        self._has_many_signals = bool(self._after_signal or following)
+        self._after_signal = following
+
+        job_ids = sorted(self._may_have_ended)
+        self._may_have_ended.clear()
+        for part in batched(job_ids, waking.PAGE):
+            found |= await self.query(self.db.arun_if_due(waking.find_unread_of, part))
         return found
 
     async def _wake(self) -> bool:
@@ -74,14 +106,3 @@ class Waker(Service):
         if woken.queues:
             self._context.wake(woken.queues)
         return woken.has_more
-
-    async def _scan(self) -> bool:
-        """Check one page of waiting parents. Return whether the children of any were cancelled."""
-        parents, self._after = await self.query(self.db.aread(cancelling.cancelled_parents, self._after))
-        done = False
-        for parent in parents:
-            page = cancelling.CancelledPage(0, is_done=False)
-            while page.after is not None:
-                page = await self.query(self.db.arun(cancelling.cancel_children, parent, page.after))
-            done |= page.is_done
-        return done

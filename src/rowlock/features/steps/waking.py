@@ -3,8 +3,8 @@
 No wake-up is lost, because a signal stays `new` while its job runs. It is marked as `seen` only after one statement has
 found both the signal and its job not running. Every later attempt begins after the signal's commit, and so finds it.
 
-No signal is lost silently either. A job can end in many ways, and none of them looks at signals. Instead, a scan finds
-the seen signals of jobs that have ended. They are logged, and marked as `reported`.
+No signal is lost silently either. A job can end in many ways, and none of them looks at signals. Instead, the waker
+finds the seen signals of jobs that have ended. They are logged, and marked as `reported`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from rowlock.store.types import as_str, one_of, uncached
 PAGE = 200
 """The number of signals or children that one transaction handles."""
 SCAN = 1_000
-"""The number of waiting parents, and of seen signals, that one scan checks."""
+"""The number of seen signals that one scan checks."""
 NOT_RUNNING = (State.PENDING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
 
 _WAITS_FOR_CHILDREN = "s.status = 'waiting' AND s.kind = 'children'"
@@ -65,11 +65,6 @@ def any_new_signal(db: SqlContext) -> str:
 def any_seen_signal(db: SqlContext) -> str:
     """Return a probe's query that selects the current time if a signal is seen, but not taken or reported."""
     return f"SELECT {db.dialect.scan_now(db)} FROM {signals(db)} WHERE {_SEEN} ORDER BY s.id LIMIT 1"
-
-
-def any_waiting_parent(db: SqlContext) -> str:
-    """Return a probe's query that selects the current time if a job waits for children."""
-    return f"SELECT {db.dialect.scan_now(db)} FROM {waiting_parents(db)} ORDER BY s.job_id LIMIT 1"
 
 
 def wake(conn: Connection, db: SqlContext) -> Woken:
@@ -127,13 +122,27 @@ def find_unread(conn: Connection, db: SqlContext, after: int) -> tuple[bool, int
 SELECT s.id, s.job_id, (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) AS state
   FROM {signals(db)} WHERE {_SEEN} AND s.id > :after ORDER BY s.id LIMIT {SCAN}"""
     page = fetch(conn, text(statement), {"after": after})
-    changed = 0
-    if ended := [each for each in page if each.state not in {State.PENDING, State.RUNNING}]:
-        with db.transaction(conn):
-            locked = _lock_idle(conn, db, {each.job_id for each in ended})
-            ids = [each.id for each in ended if each.job_id in locked or each.state is None]
-            changed = _mark(conn, db, ids, "seen", "new")
-    return changed > 0, page[-1].id if len(page) == SCAN else 0
+    return _renew_if_ended(conn, db, page), page[-1].id if len(page) == SCAN else 0
+
+
+def find_unread_of(conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> bool:
+    """`find_unread` for the signals of these jobs."""
+    # Select the status. In the WHERE clause, it could make the optimizer read all seen signals.
+    statement = f"""
+SELECT s.id, s.job_id, s.status, (SELECT j.state FROM rowlock_job j WHERE j.id = s.job_id) AS state
+  FROM rowlock_signal s WHERE s.job_id {db.dialect.in_ids(job_ids)}"""
+    return _renew_if_ended(conn, db, [each for each in fetch(conn, uncached(statement)) if each.status == "seen"])
+
+
+def _renew_if_ended(conn: Connection, db: SqlContext, seen: Sequence[Any]) -> bool:
+    """Make those of these seen signals new again whose jobs have ended. Return whether there were any."""
+    ended = [each for each in seen if each.state not in {State.PENDING, State.RUNNING}]
+    if not ended:
+        return False
+    with db.transaction(conn):
+        locked = _lock_idle(conn, db, {each.job_id for each in ended})
+        ids = [each.id for each in ended if each.job_id in locked or each.state is None]
+        return _mark(conn, db, ids, "seen", "new") > 0
 
 
 def wake_parents(conn: Connection, db: SqlContext, parents: Collection[int]) -> set[str]:

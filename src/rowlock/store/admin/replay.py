@@ -19,7 +19,7 @@ from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
-from rowlock.store.jobs import sagas
+from rowlock.store.jobs import follow_ups, sagas
 from rowlock.store.jobs.freed_keys import remember
 from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.jobs.transitions import (
@@ -134,6 +134,7 @@ class Purge(Change):
                 feature.after_force(conn, self.db, ids)
             for feature in self.db.features:
                 feature.before_delete(conn, self.db, ids)
+            follow_ups.add_if_needed(conn, self.db, ids)  # a blocked job has kept its batch open, for example
             conn.execute(uncached(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))
             failed_attempts.delete_of(conn, self.db, ids)
             remember(conn, self.db, {row.id: row.key for row in rows})

@@ -22,7 +22,7 @@ from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled
 from rowlock.store.feature import Attached
-from rowlock.store.jobs import sagas, transitions
+from rowlock.store.jobs import follow_ups, sagas, transitions
 from rowlock.store.jobs.cancel_requests import cancel_requested, discard_late
 from rowlock.store.jobs.renew import valid_leases
 from rowlock.store.sql_context import SqlContext
@@ -175,12 +175,15 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
     with db.transaction(conn) if shares_commit else nullcontext():
         for kind, records in kinds.items():
             assignments = _assignments(db.dialect, kind)
+            is_cancel = kind.state is State.CANCELLED
             for part in batched(records, db.dialect.max_batch):
                 update = FencedUpdate(assignments, part, ends_jobs=kind.state is not State.PENDING)
-                with db.transaction(conn) if kind.inserts_row else nullcontext():
+                with db.transaction(conn) if kind.inserts_row or is_cancel else nullcontext():
                     held = db.dialect.fenced_update(conn, db, update, wait=wait)
                     if kind.inserts_row and held:
                         _write_related_rows(conn, db, kind, [each for each in settlements if each.id in held])
+                    if is_cancel and held:  # no scan would find its children after a crash
+                        follow_ups.add_if_needed(conn, db, held)
                 done |= held
     return done
 

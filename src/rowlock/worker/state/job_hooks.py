@@ -6,8 +6,9 @@ Attachments are buffered so that handlers never wait for the write.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
+from typing import Any, Protocol, TypeVar
 
 from rowlock.model.attachments import Attachment
 from rowlock.store.attachments import save_if_current
@@ -17,6 +18,7 @@ from rowlock.store.feature import Attached
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed
 
+T = TypeVar("T")
 PACE_S = 0.95
 """The minimum interval between writes.
 
@@ -68,6 +70,17 @@ class AttachmentBuffer:
             self._is_writing = False
 
 
+class Query(Protocol):
+    """The `Service.query` of the service that calls a hook."""
+
+    async def __call__(self, statement: Coroutine[Any, Any, T]) -> T:
+        """Await a query with that service's timeout."""
+        ...
+
+
+FollowUpHook = Callable[[Query, Sequence[int]], Awaitable[Collection[int]]]
+
+
 @dataclass(frozen=True, slots=True)
 class JobHooks:
     """The callbacks and services that slots and attempts use for jobs."""
@@ -76,6 +89,11 @@ class JobHooks:
     """Collects the attachments of running attempts. With None, they are dropped."""
     after_settlement: list[Callable[[Claimed], None]] = field(default_factory=list[Callable[[Claimed], None]])
     """Callbacks to run on the event loop after each committed settlement. They must be fast and must not raise."""
+    on_follow_up: list[FollowUpHook] = field(default_factory=list[FollowUpHook])
+    """Callbacks that get the ids of jobs that may have ended, at least once. See `store/jobs/follow_ups.py`.
+
+    Each returns the ids that it needs again, because it has found a row locked.
+    """
     on_limit_freed: Callable[[], None] = lambda: None
     """Called when a job with a lock or a limit is settled."""
     handlers: Handlers | None = None

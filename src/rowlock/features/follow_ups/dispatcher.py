@@ -1,0 +1,54 @@
+"""The background service that passes follow-ups to the other features."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rowlock.features.follow_ups import sql
+from rowlock.store.probes import Probe
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import ServiceContext
+
+
+class FollowUpDispatcher(Service):
+    """A service that polls for follow-ups every `job.poll_ms`, and calls `hooks.on_follow_up` with their jobs."""
+
+    max_idle_pause_s = 1.0  # keep this short, because a cancelled job's children work on meanwhile
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context.db, context.health("follow-ups"))
+        self._hooks = context.hooks.on_follow_up
+        self._poll_s = context.app.settings.job.poll_ms / 1000
+        self._after = 0
+
+    def probe(self) -> Probe:
+        """Return the query for follow-ups."""
+        return Probe([sql.any_follow_up(self.db)])
+
+    async def work(self) -> float:
+        """Handle one page of follow-ups. Return the seconds until the next poll, 0 if more may remain."""
+        page = await self.query(self.db.aread(sql.next_page, self._after))
+        # Move on first, so that a page that fails or stays locked doesn't hold up the later ones.
+        self._after = page[-1].id if len(page) == sql.PAGE else 0
+
+        # SQLite stores any type.
+        unfinished = await self._call_hooks(sorted({each.job_id for each in page if type(each.job_id) is int}))
+        # Delete them last. After a crash, another worker then repeats the work.
+        done = [each.id for each in page if each.job_id not in unfinished]
+        if done and await self.query(self.db.arun(sql.delete, done)):
+            return 0.0  # cancelled children have follow-ups of their own
+        return 0.0 if self._after else self._poll_s
+
+    async def catch_up(self) -> None:
+        """Handle all follow-ups, except those of locked jobs."""
+        self._after = 0
+        while await self.work() == 0:
+            pass
+
+    async def _call_hooks(self, job_ids: Sequence[int]) -> set[int]:
+        """Return the jobs whose follow-ups must be repeated."""
+        unfinished: set[int] = set()
+        if job_ids:
+            for hook in self._hooks:
+                unfinished.update(await hook(self.query, job_ids))
+        return unfinished
