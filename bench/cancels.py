@@ -5,6 +5,7 @@ It runs on PostgreSQL. The other parents are copies of a real one.
 
 from __future__ import annotations
 
+import logging
 import time
 from contextlib import closing
 
@@ -45,6 +46,7 @@ def copy_family(conn: sa.Connection) -> None:
 
 
 def main() -> None:
+    logging.disable()  # a parent fails on purpose
     with (
         place("postgresql") as here,
         closing(App(here.url, max_attempts=1, timeout=60)) as app,

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from rowlock import App, Archive, Context, Dead, Lifecycle, Published, Retry, Signal
 from rowlock.admin.enqueue import enqueue_by_hand
 from rowlock.errors import StepFailed
+from rowlock.features.order.sql import START, release_first_jobs
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.schedules import changes
 from rowlock.features.steps import compensating
@@ -346,6 +347,16 @@ def children(s: Scene) -> None:
     s.write(s.t.jobs.replay, id)
     s.drain(hours=2)
     assert s.state(id) == "succeeded"
+
+
+@scenario
+def follow_ups_and_scans(s: Scene) -> None:
+    with JobTable(s.database) as jobs:
+        [job] = jobs.running(key="a")
+        s.write(jobs.db.run, settle, [Settlement(job.id, job.token, State.CANCELLED, "cancelled", refund=True)])
+        assert s.count("rowlock_follow_up") == 1
+        jobs.add(lock_name="a", ordered=1, wait_key="out_of_turn")
+        assert s.write(jobs.db.run, release_first_jobs, START).queues
 
 
 @scenario
