@@ -24,7 +24,6 @@ from bench import (
     notify,
     pages,
     schedules,
-    snapshot,
     steps,
     tenants,
     workflows,
@@ -34,6 +33,8 @@ from bench.everyday.libraries import PEERS, POOL
 from bench.overload import report as overload
 from bench.places import Place, persistent_place, place
 from bench.results import Results, read
+from bench.snapshot import report as snapshot_report
+from bench.snapshot import runs as snapshot
 
 KINDS = ("postgresql", "sqlite", "mariadb", "mysql")
 
@@ -71,9 +72,18 @@ def _first_line(error: BaseException) -> str:
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parts = ["everyday", *PART]
+    libraries = sorted({*PEERS, *snapshot.LIBRARIES})
     parser.add_argument("parts", nargs="*", choices=[*parts, "overload", []], help="all but overload if none is named")
     parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
-    parser.add_argument("--library", action="append", choices=["rowlock", *PEERS], help="of everyday and overload")
+    parser.add_argument("--library", action="append", choices=libraries, help="of everyday, overload and snapshot")
+    parser.add_argument(
+        "--locked-percent",
+        type=int,
+        default=0,
+        choices=range(101),
+        metavar="0..100",
+        help="of the snapshot part's jobs",
+    )
     parser.add_argument("--rate", action="append", type=int, choices=overload.RATES, help="of the overload part")
     parser.add_argument("--workers", action="append", type=int, choices=overload.WORKERS, help="of the overload part")
     parser.add_argument("--jobs", type=int, help="of one everyday, kinds, django or celery run: 3,000")
@@ -90,7 +100,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--many",
         type=int,
-        help="jobs of one batch in the schedules and snapshot parts: 10,000; five times as many wait in kinds",
+        help="jobs of one batch in schedules: 10,000; five times as many wait in kinds, ten times run in snapshot",
     )
     parser.add_argument(
         "--history",
@@ -250,10 +260,13 @@ def _continuation(here: Place, options: argparse.Namespace, results: Results) ->
 
 
 def _snapshot(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if here.kind != "sqlite" and not results.has(here.kind, "snapshot", {}):
-        first, last = snapshot.measure(here, options.many)
-        text = f"{last:,.0f}/s in the last batch, {first:,.0f}/s in the first   ratio {last / first:.2f}"
-        results.add(here.kind, "snapshot", {}, {"rate": last, "base": first, "ratio": last / first}, text)
+    jobs = 10 * options.many
+    for run in snapshot.available(here.kind, options.library, options.locked_percent):
+        if not results.has(here.kind, "snapshot", of := run._asdict() | {"jobs": jobs}):
+            row = snapshot.measure(here.kind, run, jobs) | {"version": importlib.metadata.version(run.library)}
+            rates = " ".join(f"{rate:,.0f}" for _, rate in snapshot_report.rates(row["batches"], options.many))
+            name = snapshot_report.label({"database": here.kind, "of": of, **row})
+            results.add(here.kind, "snapshot", of, row, f"{name}: {rates} a second, for each {options.many:,} jobs")
 
 
 def _pages(here: Place, options: argparse.Namespace, results: Results) -> None:

@@ -88,9 +88,13 @@ def chart(found: Panels) -> str:
                 f'<rect x="210" y="{y - 13}" width="{width}" height="16" rx="2" fill="{colour}"/>',
                 f'<text x="{216 + width}" y="{y}">{number(value)}</text>',
             ]
+    return svg(shapes, y + 24)
+
+
+def svg(shapes: list[str], height: int) -> str:
     return "\n".join(
         [
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{y + 24}" viewBox="0 0 720 {y + 24}"',
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{height}" viewBox="0 0 720 {height}"',
             ' font-family="sans-serif" font-size="13" fill="#111827">',
             '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
             *shapes,
@@ -119,16 +123,21 @@ def span(low: float, high: float) -> str:
 
 
 def publish(results: Path, docs: Path) -> None:
-    """Write the chart, and replace the text between each pair of marks on the performance page."""
+    """Write the chart, and the tables of the performance page."""
     rows = read(results)
     if not (found := panels(rows)):
         raise SystemExit(f"{results} has no everyday results; run make bench ARGS=everyday")
     (docs / "assets/performance.svg").write_text(chart(found), encoding="utf-8")
-    page = docs / "is-it-for-me/performance.md"
     image = "![Bar chart of the table below](../assets/performance.svg)"
     day = time.strftime("%Y-%m-%d", time.gmtime(rows[-1]["at"]))
     sections = {part: table(figures) for part, figures in other_tables(rows).items()}
     sections["results"] = f"{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured."
+    replace_sections(docs, sections)
+
+
+def replace_sections(docs: Path, sections: dict[str, str]) -> None:
+    """Replace the text between each pair of marks on the performance page."""
+    page = docs / "is-it-for-me/performance.md"
     text = page.read_text(encoding="utf-8")
     for name, section in sections.items():
         before, _, after = text.split(mark := f"<!-- {name} -->")

@@ -226,3 +226,19 @@ def test_sizing_measures_cpu_and_log_bytes(monkeypatch: pytest.MonkeyPatch) -> N
         server_us, enqueuer_us, _worker_us, log_bytes = map(float, line.split()[2:])
         assert min(server_us, enqueuer_us) > 0
         assert log_bytes > 500
+
+
+def test_the_snapshot_report_labels_a_run_that_was_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(ROOT)
+    for folder in ("assets", "is-it-for-me"):
+        (tmp_path / folder).mkdir()
+    page = Path(shutil.copy(ROOT / "docs/is-it-for-me/performance.md", tmp_path / "is-it-for-me"))
+    same = {"at": 0, "database": "postgresql", "part": "snapshot", "version": "1.0", "limit_s": 70}
+    of = {"old_transaction": True, "locked_percent": 0, "jobs": 100_000}
+    runs = {"rowlock": [(2_000, 1)] * 50, "pgqueuer": [(2_000, 4)] * 5 + [(500, 6)]}
+    lines = [json.dumps(same | {"of": of | {"library": name}, "batches": each}) for name, each in runs.items()]
+    (tmp_path / "out.jsonl").write_text("\n".join(lines))
+    importlib.import_module("bench.snapshot.report").publish(tmp_path / "out.jsonl", tmp_path)
+    stopped = "PgQueuer 1.0, stopped after 70 s at 10,500 jobs"
+    assert f"| Rowlock | 2,000 | 2,000 | 2,000 | 2,000 |\n| {stopped} | 500 |  |  | 250 |" in page.read_text()
+    assert stopped in ET.parse(tmp_path / "assets/snapshot.svg").getroot().itertext()
