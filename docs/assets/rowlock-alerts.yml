@@ -47,7 +47,7 @@ groups:
         for: 5m
         annotations:
           summary: "Vacuum in {{ $labels.job }}'s database {{ $labels.database }} has been held back for {{ $value | humanizeDuration }}"
-          description: "Claims get slower with every job. End the old transaction. From 10,000 dead rows, `rowlock status` names its session, standby or slot."
+          description: "Dead rows pile up, and claims can get slower with every job. End the old transaction. From 10,000 dead rows, `rowlock status` names its session, standby or slot."
 
       - alert: RowlockJobsFailed
         expr: max by (job, namespace, queue) (delta(rowlock_jobs{state=~"dead|blocked"}[10m])) > 0

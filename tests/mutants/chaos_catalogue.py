@@ -421,8 +421,8 @@ BUGS += [
         "limit: running jobs count only if they have a lock",
         Change(
             f"{STORE}/jobs/capacity.py",
-            "(lock_name IS NOT NULL OR limit_name IS NOT NULL)",
-            "lock_name IS NOT NULL",
+            "{db.dialect.is_holder()}",
+            "{db.dialect.is_holder()} AND lock_name IS NOT NULL",
         ),
     ),
     bug(

@@ -149,8 +149,8 @@ def _is_search(step: str) -> bool:
     """Return whether a plan step avoids a full scan of the job table."""
     if "TEMP B-TREE" in step:
         return False
-    if step.endswith("USING INDEX rowlock_job_expired"):
-        return True  # this index has only running jobs
+    if step.endswith(("USING INDEX rowlock_job_expired", "USING INDEX rowlock_job_holders")):
+        return True  # these indexes have only running jobs
     if step.startswith("SEARCH"):
         return bool(
             re.search(

@@ -241,7 +241,7 @@ class Diagnosis:
             waiting = ", ".join(f"{jobs:,} for {cause}" for cause, jobs in causes.most_common(MAX_FOUND))
             return f"More workers won't help, because jobs are waiting for locks or limits: {waiting}."
         if self._vacuum_blocker:
-            return f"First look at {self._vacuum_blocker}. It holds back vacuum, which slows every claim."
+            return f"First look at {self._vacuum_blocker}. It holds back vacuum, which can slow claims."
         if not queue.table and queue.running < slots / 2:
             explain = f"`{self._db.program} jobs explain` says what a job waits for"
             return f"The queue uses only {queue.running} of {counted(slots, 'slot')}. {explain}."

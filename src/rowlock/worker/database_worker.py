@@ -8,6 +8,8 @@ from contextlib import suppress
 
 from rowlock.store.connections.database import Use
 from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.jobs import bookmarks
+from rowlock.store.jobs.claim import peek
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.wait_lists import has_parked_jobs
 from rowlock.store.probes import seconds_until_work
@@ -320,7 +322,11 @@ class DatabaseWorker:
             if (await producer.query(producer.claimer.peek())).due:
                 return True
         for producer in self._job_claimers:
-            if await producer.query(self.db.aread(has_parked_jobs, self.registry.source(producer.slots.queue))):
+            source = self.registry.source(producer.slots.queue)
+            if await producer.query(self.db.aread(has_parked_jobs, source)):
+                return True
+            # The poll above may have begun at a bookmark. This one reads from the front.
+            if bookmarks.are_supported(self.db) and (await producer.query(self.db.aread(peek, source))).due:
                 return True
         return False
 

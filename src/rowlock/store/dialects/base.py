@@ -77,6 +77,8 @@ class Dialect(ABC):
     ordered_index: ClassVar[OrderedIndex] = OrderedIndex(
         "lock_name", IS_ORDERED, same_lock="o.lock_name BETWEEN t.lock_name AND t.lock_name"
     )
+    has_bookmarks: ClassVar[bool] = False
+    """Whether claims and polls can begin at `Source.bookmarks`."""
 
     connector: ConnectorHooks
     enqueue: EnqueueHooks
@@ -130,7 +132,7 @@ class Dialect(ABC):
 
         Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
-        statement = claim_queries.levels(len(wait_keys), self.scan_now(db))
+        statement = claim_queries.levels(len(wait_keys), self.scan_now(db), bookmarks=bool(source.bookmarks))
         for row in direct.fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
@@ -299,6 +301,10 @@ class Dialect(ABC):
     def exhausted(self) -> str:
         """Return the condition for pending jobs without attempts left, with an ORDER BY that selects their index."""
         return f"state = 'pending' AND attempt >= max_attempts AND {HOLD_IS_KNOWN} ORDER BY attempt"
+
+    def is_holder(self) -> str:
+        """Return the condition for running jobs that have a lock or a limit."""
+        return claim_queries.IS_HOLDER
 
     def by_expiry(self) -> str:
         """Return the condition for pending jobs that can expire, with an ORDER BY that puts the earliest first."""

@@ -32,7 +32,7 @@ def prepared(conn: Connection, db: SqlContext, source: Source) -> Source:
     key = source.queue, source.versions.id
     if (is_behind := seen.is_behind.get(key)) is None:
         is_behind = seen.is_behind[key] = _is_behind_backlog(conn, db, source)
-    return replace(source, by_version=True) if is_behind else source
+    return replace(source, by_version=True, bookmarks=()) if is_behind else source
 
 
 def _is_behind_backlog(conn: Connection, db: SqlContext, source: Source) -> bool:

@@ -44,7 +44,7 @@ def in_work(conn: Connection, db: SqlContext) -> list[RunningJob]:
     hint = db.dialect.index_hints.by_state.get("running", "")
     statement = cached_text(f"""
 SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint}
- WHERE state = 'running' AND (lock_name IS NOT NULL OR limit_name IS NOT NULL)""")
+ WHERE {db.dialect.is_holder()}""")
     return list(map(RunningJob._make, direct.fetch(conn, statement, {})))
 
 

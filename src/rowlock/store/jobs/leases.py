@@ -8,15 +8,17 @@ from dataclasses import replace
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
+from rowlock.model.settlement import Settlement
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.jobs import limited
-from rowlock.store.jobs.claim import claim, held_by_worker, peek
+from rowlock.store.jobs.bookmarks import Bookmarks
+from rowlock.store.jobs.claim import claim, held_by_worker, peek, settle_and_claim
 from rowlock.store.jobs.renew import renew, renew_one, renew_quickly, verify_holds
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.probes import Probe
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Claimed, ClaimTicket, Peek, Source
+from rowlock.store.types import Claimed, ClaimResult, ClaimTicket, Peek, Source
 
 WAIT_LIST_POLL_S = 5.0
 """How often to poll for wait lists while none is known. A worker that parks a job sees the wait list at once."""
@@ -37,6 +39,7 @@ class JobLeases:
 
     def __init__(self, source: Source) -> None:
         self.source = source
+        self.bookmarks = Bookmarks()
 
     def use(self, source: Source) -> None:
         """Claim from `source` from now on, because the worker has learned more job versions."""
@@ -47,13 +50,18 @@ class JobLeases:
         """The shortest and the longest lease of the jobs."""
         return self.source.versions.lease_range_s
 
-    def probe(self, db: SqlContext) -> Probe:
-        """Return the queries for the time at which a job is due, or a wait list opens."""
+    def probe(self, db: SqlContext) -> Probe | None:
+        """Return the queries for the time at which a job is due, or a wait list opens.
+
+        They read from the front. So a queue with bookmarks has none, and polls for itself.
+        """
+        if self.bookmarks.current:
+            return None
         return Probe((*db.dialect.next_run_at(db), limited.NEXT_WAIT_LIST), {"queue": self.source.queue})
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether any record is due."""
-        seen = peek(conn, db, self.source)
+        seen = peek(conn, db, self.bookmarks.apply(conn, db, self.source))
         if seen.limited or not db.polls_wait_lists(self.source.queue):
             return seen
         parked = limited.peek(conn, db, self.source)
@@ -64,8 +72,22 @@ class JobLeases:
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due jobs, and of those whose last attempt crashed only `skip.suspects`."""
+        records = self._claim(conn, db, limit, skip)
+        self.bookmarks.note_claimed(db, records)
+        return records
+
+    def settle_and_claim(
+        self, conn: Connection, db: SqlContext, limit: int, skip: Skip, successes: Sequence[Settlement]
+    ) -> ClaimResult:
+        """Claim jobs that have no lock or limit, and settle `successes` in the same commit."""
+        source = self.bookmarks.apply(conn, db, replace(self.source, ticket=skip.ticket))
+        result = settle_and_claim(conn, db, source, limit, skip.suspects, successes)
+        self.bookmarks.note_claimed(db, result.claimed)
+        return result
+
+    def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         ticket = skip.ticket or ClaimTicket()
-        source = replace(self.source, ticket=ticket)
+        source = self.bookmarks.apply(conn, db, replace(self.source, ticket=ticket))
         if not skip.limited:
             return claim(conn, db, source, limit, skip.suspects)
         db.resume_wait_list_polls(self.source.queue)

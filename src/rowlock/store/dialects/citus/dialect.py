@@ -24,6 +24,7 @@ class Citus(PostgreSQL):
 
     name: ClassVar[str] = "citus"
     label: ClassVar[str] = "Citus"
+    has_bookmarks: ClassVar[bool] = False  # the coordinator doesn't count the index entries that a node reads
     time_columns: ClassVar[TimeColumns] = CitusTimeColumns(PostgreSQL.time_zones)
 
     def __init__(self) -> None:

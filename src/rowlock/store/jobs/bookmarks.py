@@ -1,0 +1,107 @@
+"""Keep claims and polls fast beside an old transaction, on PostgreSQL.
+
+Each claimed job leaves a dead entry at the front of the index `rowlock_job_due`. While an old transaction may still see
+these entries, every read from the front has to check them all. So a worker counts them with an occasional *full read*.
+If a priority has many, its claims and polls begin behind them, at a *bookmark*, until the next full read.
+
+A job can appear before a bookmark, because it commits late or is requeued with its old `run_at`. It then waits for the
+next full read. Bookmarks apply only to plain jobs, because a hidden job could break a lock, a limit or an order.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.store.dialects.claim_queries import parameters
+from rowlock.store.dialects.postgresql.queries import FULL_READ
+from rowlock.store.driver import direct
+from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.jobs.backlog import prepared
+from rowlock.store.lease_clock import monotonic
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import Bookmark, Claimed, Source, cached_text
+
+MIN_DEAD_ENTRIES = 2_000
+"""From this many, a priority is slow to read. Unlike a time, the count doesn't rise on a server that is only slow."""
+LATE_COMMIT_MS = 1_000
+"""A bookmark is at least this old, so it hides no job that commits within this time of its enqueue."""
+MIN_INTERVAL_S = 1.0
+MAX_INTERVAL_S = 10.0
+INTERVAL_FACTOR = 20
+"""While a priority is slow, full reads are this many times their duration apart, within the two bounds above."""
+MAX_PRIORITIES = 8
+"""How many priorities of a queue can have a bookmark. The others are read from the front."""
+
+
+def are_supported(db: SqlContext) -> bool:
+    """Return whether this database's queues can get bookmarks."""
+    # A test's clock can jump back, and its drain can't wait for a full read. An idle tenant schema must rest instead of
+    # polling for itself.
+    return db.dialect.has_bookmarks and db.uses_server_clock and db.tenant is None
+
+
+class Bookmarks:
+    """One worker's bookmarks in one queue."""
+
+    def __init__(self) -> None:
+        self.current: tuple[Bookmark, ...] = ()
+        self._slow_priorities: list[int] = []
+        """The priorities that had many dead entries in the last full read."""
+        self._claims = Counter[int]()
+        """The jobs claimed since then, by priority. No query can list the priorities that have only dead entries."""
+        self._next_read_at = -inf
+
+    def note_claimed(self, db: SqlContext, records: Sequence[Claimed]) -> None:
+        """Include the priorities of these jobs in the next full read."""
+        if are_supported(db):
+            self._claims.update(record.priority for record in records if not record.limited)
+
+    def apply(self, conn: Connection, db: SqlContext, source: Source) -> Source:
+        """Return the source to poll or claim with. This sends a statement only when a full read is due."""
+        if (self._claims or self._slow_priorities) and monotonic() >= self._next_read_at:
+            self._refresh(conn, db, source)
+        return replace(source, bookmarks=self.current) if self.current else source
+
+    def seconds_left(self) -> float:
+        """Return the seconds until the bookmarks expire, or infinity if there are none."""
+        return self._next_read_at - monotonic() if self.current else inf
+
+    def _refresh(self, conn: Connection, db: SqlContext, source: Source) -> None:
+        began_at = monotonic()
+        slow = [row for row in self._full_read(conn, db, source) if row.entries >= MIN_DEAD_ENTRIES]
+        # One quick read doesn't prove that bookmarks can stay off. It may have ended at a requeued job.
+        if slow or self.current:
+            interval_s = _short_interval_s(db, sum(row.seconds for row in slow))
+        else:
+            interval_s = db.round_trip.spaced(Spacing.CHECK, MAX_INTERVAL_S)
+        self._next_read_at = began_at + interval_s
+
+        # Wait for a second slow read. Without an old transaction, the first one makes PostgreSQL skip those entries.
+        still_slow = [row for row in slow if row.priority in self._slow_priorities]
+        self.current = tuple(Bookmark(row.priority, row.run_at, row.id) for row in still_slow)
+        self._slow_priorities = [row.priority for row in slow]
+        self._claims.clear()
+
+    def _full_read(self, conn: Connection, db: SqlContext, source: Source) -> list[Any]:
+        if prepared(conn, db, source).by_version:  # claims read another index then
+            return []
+        most_claimed = [priority for priority, _ in self._claims.most_common(MAX_PRIORITIES)]
+        priorities = list(dict.fromkeys(self._slow_priorities + most_claimed))
+        params = {
+            "priorities": priorities[:MAX_PRIORITIES],
+            "index": db.dialect.in_schema(db, "rowlock_job_due"),
+            "min_age_ms": LATE_COMMIT_MS,
+        }
+        return direct.fetch(conn, cached_text(FULL_READ), parameters(db, source) | params)
+
+
+def _short_interval_s(db: SqlContext, took_s: float) -> float:
+    """Return the seconds between two full reads of a slow queue, if one takes the server `took_s`."""
+    interval_s = max(MIN_INTERVAL_S, INTERVAL_FACTOR * took_s)
+    return min(MAX_INTERVAL_S, db.round_trip.spaced(Spacing.CHECK, interval_s))  # a hidden job may be waiting
