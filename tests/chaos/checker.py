@@ -86,7 +86,17 @@ def summary(history: History, verdicts: list[Verdict]) -> str:
     lines += ["", f"{setup.database}, seed {setup.seed}: {counts}"]
     if untested := [each.rule.name for each in verdicts if each.is_untested]:
         lines.append(f"NOT TESTED: {', '.join(untested)}. Too few cases: run for longer, or on a less busy machine.")
-    return "\n".join([*lines, *history.excused.lines()])
+    return "\n".join([*lines, *_use_of_bookmarks(history), *history.excused.lines()])
+
+
+def _use_of_bookmarks(history: History) -> list[str]:
+    if not history.events["old_transaction"]:
+        return []
+    if not (claims := history.events["bookmarked"]):
+        return ["No job was claimed from a bookmark, so this run hasn't tested them."]
+    jobs = sum(each.jobs for each in claims)
+    in_faults = sum(each.jobs for each in claims if history.causes.during_a_fault(each.at, each.at))
+    return [f"Beside an old transaction, {jobs:,} jobs were claimed from a bookmark, {in_faults:,} of them in faults."]
 
 
 if __name__ == "__main__":

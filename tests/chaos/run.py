@@ -185,6 +185,8 @@ class Run:
         self._spawn("monitor", self._monitor)
         self._spawn("leases", self._record_renewals)
         self._spawn("pace", self._pace.run)
+        if self._engine.dialect.name == "postgresql":
+            self._threads.append(self._spawn("old transaction", self._keep_old_transaction))
         checks = [] if options.sagas else self._start_mixed_workload()
         saga_operator = self._spawn("sagas", self._sagas.run, self._stop_faults, self._finished)
         if not options.sagas:
@@ -429,6 +431,15 @@ class Run:
                 self._limited_backlog = snapshot.active_jobs(connection, "limited%")
                 self._ended = enqueued - self._backlog
                 self._log.write("backlog", count=self._backlog)
+
+    def _keep_old_transaction(self) -> None:
+        """Hold back vacuum until the faults end, so that claims use bookmarks. Begin again after a server's crash."""
+        while not self._stop_faults.wait(0.5):
+            with suppress(sa.exc.DBAPIError), self._engine.connect() as connection:
+                connection.execution_options(isolation_level="REPEATABLE READ").exec_driver_sql("SELECT 1")
+                self._log.write("old_transaction")
+                while not self._stop_faults.wait(1):
+                    connection.exec_driver_sql("SELECT 1")
 
     def _record_renewals(self) -> None:
         """Log the leases as the database has them, and how its clock relates to ours."""

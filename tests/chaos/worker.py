@@ -1,4 +1,4 @@
-"""`rowlock run` for the workload, with aimed faults, frequent sweeps and a wall clock that the run can set."""
+"""`rowlock run` for the workload, with aimed faults, frequent sweeps, early bookmarks and a settable wall clock."""
 
 from __future__ import annotations
 
@@ -10,14 +10,19 @@ import threading
 import time
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import time_machine
 
 from chaos.aims import Aims, cut_statements
 from chaos.config import Config
+from chaos.effects import EffectsLog
 from rowlock.cli import main
 from rowlock.features.retention import sweeper
+from rowlock.store.dialects.postgresql.dialect import PostgreSQL
+from rowlock.store.jobs import bookmarks
+from rowlock.store.types import ClaimResult, Source
 
 
 def follow(path: Path, aims: Aims) -> None:
@@ -33,12 +38,27 @@ def follow(path: Path, aims: Aims) -> None:
         time.sleep(0.2)
 
 
+def log_claims_from_bookmarks(log: EffectsLog) -> None:
+    claim = PostgreSQL.claim
+
+    def claim_and_log(self: PostgreSQL, conn: Any, db: Any, source: Source, *rest: Any) -> ClaimResult:
+        result = claim(self, conn, db, source, *rest)
+        priorities = {each.priority for each in source.bookmarks}
+        if jobs := sum(record.priority in priorities for record in result.claimed):
+            log.write("bookmarked", jobs=jobs)
+        return result
+
+    patch.object(PostgreSQL, "claim", claim_and_log).start()
+
+
 if __name__ == "__main__":
     faulthandler.register(signal.SIGUSR1)
     os.environ["CHAOS_WORKER"] = str(os.getpid())  # handler processes inherit it
     armed = Aims(Path(os.environ["CHAOS_POINTS"]), Path(os.environ["CHAOS_STATEMENTS"]))
     threading.Thread(target=follow, args=[Path(os.environ["CHAOS_SKEW"]), armed], daemon=True).start()
     patch.multiple(sweeper, FIRST_S=1.0, EVERY=timedelta(seconds=3), LONGEST_PAUSE_S=3.0).start()
+    patch.object(bookmarks, "MIN_DEAD_ENTRIES", 100).start()  # a short run has few jobs between two crashes
+    log_claims_from_bookmarks(EffectsLog(Path(Config.current().folder)))
     sys.argv = ["rowlock", "--debug", "run", "chaos.workload:from_environment()", *sys.argv[1:]]
     with cut_statements(Config.current().url, armed.should_cut):
         main()
