@@ -102,7 +102,8 @@ def test_a_phone_shows_whose_cell_is_whose(visitor: Reader) -> None:
     page.goto(f"{visitor.root}is-it-for-me/comparison/")
     cells = page.locator("tbody tr").last.locator("td")
     labels = cells.evaluate_all("all => all.slice(1).map(td => getComputedStyle(td, '::before').content)")
-    assert [re.findall(r"\w+", each)[0] for each in labels] == ["Rowlock", "Celery", "Procrastinate", "DBOS"]
+    libraries = [re.findall(r"[\w-]+", each)[0] for each in labels]
+    assert libraries == ["Rowlock", "Celery", "Procrastinate", "DBOS", "django-tasks-db"]
     assert page.evaluate("document.documentElement.scrollWidth") <= 390
 
 
