@@ -10,6 +10,7 @@ from datetime import datetime
 from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 
+from rowlock.model.batched import batched
 from rowlock.model.settlement import Settlement
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
@@ -92,8 +93,8 @@ def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Delete the failed attempts of these jobs, in the transaction that deletes the jobs."""
     # Delete by primary key. Otherwise MySQL would take gap locks in the caller's transaction.
     rows = fetch(conn, uncached(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
-    if rows:
-        conn.execute(uncached(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row.id for row in rows])}"))
+    for part in batched([row.id for row in rows], db.dialect.max_sweep_chunk):
+        conn.execute(uncached(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids(part)}"))
 
 
 def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[FailedAttempt]:

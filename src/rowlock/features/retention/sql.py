@@ -22,7 +22,7 @@ from rowlock.store.dialects.time_columns import Key
 from rowlock.store.sql_context import SqlContext, database_now
 
 BATCH = 500
-"""The number of rows in one batch."""
+"""The most rows that a guard or an archive gets at once."""
 PAGE_SIZE = 5_000
 """The number of keys per query. It is large, because without an index each query scans the whole table."""
 
@@ -66,8 +66,8 @@ def find_due(
         .order_by(time, *subject.keys)
         .limit(limit)
     ).all()
-    keys = [tuple(getattr(row, label.name) for label in labels) for row in rows]
-    return KeyPage(keys, [row.rl_time for row in rows], len(rows) == limit)
+    # This runs on the worker's event loop, and reading columns by name takes several times as long.
+    return KeyPage([tuple(row[1:]) for row in rows], [row[0] for row in rows], len(rows) == limit)
 
 
 def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -14,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
 from rowlock.features.retention.margin import Margins, may_need_margin
+from rowlock.features.retention.pace import MIN_CHUNK, Pace, next_chunk
 from rowlock.features.retention.reports import SweepReport, TableSweep
 from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
@@ -30,13 +30,6 @@ from rowlock.worker.runtime.timeouts import bounded
 Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""
 
-DELETE_CHUNK = 100
-"""The number of rows per DELETE. It takes a few milliseconds, so it doesn't hold up claims."""
-FASTEST, SLOWEST = 3_000, 2_200
-"""The max and min deletion rate, in rows per second.
-
-Within these, a sweep sleeps 3 times as long as each DELETE took.
-"""
 TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
 MAX_REFUSED = 20
@@ -62,6 +55,8 @@ class Scan:
         at = position.get(self.name)
         self.after = None if at is None else Cursor(at, None)
         self.lacks_margin = may_need_margin(subject)
+        self.chunk = MIN_CHUNK
+        """The number of rows in the next transaction."""
         self.ended = False
         self.refused = 0
         """The number of consecutive rows that failed, not counting constraint violations."""
@@ -95,6 +90,7 @@ class Sweep:
         databases: Mapping[str, Database],
         blocking: Blocking,
         until: float,
+        pace: Pace,
         paced: bool = True,
     ) -> None:
         self._db = db
@@ -104,6 +100,7 @@ class Sweep:
         self._blocking = blocking
         self._until = until
         self._paced = paced
+        self._pace = pace
         self._errors: Counter[str] = Counter()
         self._scans = [
             Scan(subject, branch, turn.position)
@@ -165,12 +162,15 @@ class Sweep:
         if scan.lacks_margin:
             await self._add_margin(scan)
         page: KeyPage = await self._read(find_due, scan.subject, scan.branch, scan.after)
-        for start in range(0, len(page.keys), BATCH):
+        done = 0
+        while done < len(page.keys):
             if not self._has_time():
                 return
-            keys = page.keys[start : start + BATCH]
+            size = BATCH if scan.subject.guards else scan.chunk
+            keys = page.keys[done : done + size]
             await self._batch(scan, keys)
-            scan.after = page.cursor_after(start + len(keys))
+            done += len(keys)
+            scan.after = page.cursor_after(done)
         if not page.full:
             scan.ended = True
 
@@ -186,12 +186,26 @@ class Sweep:
     async def _batch(self, scan: Scan, keys: Sequence[Key]) -> None:
         allowed = await self._allowed(scan, keys) if scan.subject.guards else keys
         scan.skipped += len(keys) - len(allowed)
-        for piece in batched(allowed, DELETE_CHUNK):
-            begun = monotonic()
-            await self._take(scan, piece)
-            if self._paced:
-                took, rows = monotonic() - begun, len(piece)
-                await asyncio.sleep(max(0.0, min(max(4 * took, rows / FASTEST), rows / SLOWEST) - took))
+        if not allowed:  # reading the rows was work, too
+            await self._pause()
+        for chunk in batched(allowed, scan.chunk):
+            before_s = self._pace.worked_s
+            await self._take(scan, chunk)
+            scan.chunk = next_chunk(scan.chunk, self._pace.worked_s - before_s, self._max_chunk(scan.subject))
+            await self._pause()
+
+    def _max_chunk(self, subject: SweptTable) -> int:
+        """Return the most rows for one transaction. Only integer keys are cheap enough to send by the thousand."""
+        limits = [self._db.dialect.max_sweep_chunk]
+        if subject.archive is not None:
+            limits += [BATCH, self._databases[subject.archive.database].dialect.max_sweep_chunk]
+        if not subject.has_integer_key:
+            limits.append(BATCH)
+        return min(limits)
+
+    async def _pause(self) -> None:
+        if self._paced:
+            await self._pace.pause(self._until)
 
     async def _allowed(self, scan: Scan, keys: Sequence[Key]) -> Sequence[Key]:
         """Return the keys of the rows that every guard allows to be deleted."""
@@ -228,6 +242,7 @@ class Sweep:
                 break
             else:
                 scan.count_deletion(gone, tried=len(keys))
+                self._pace.count_deletion(gone)
                 return
         if not self._has_time():
             scan.skipped += len(keys)
@@ -245,16 +260,18 @@ class Sweep:
         )
 
     async def _take_all(self, scan: Scan, keys: Sequence[Key]) -> int:
-        subject, args = scan.subject, (scan.subject, scan.branch, keys, self._turn)
+        subject = scan.subject
+        args = (subject, scan.branch, keys, self._turn)
+        timed = self._pace.write
         fault_points.hit("sweeper")
         if subject.archive is None:
-            return await bounded(self._db, self._db.arun(remove, *args), TIMEOUT_S, Line.UPKEEP)
+            return await bounded(self._db, self._db.arun(timed, remove, *args), TIMEOUT_S, Line.UPKEEP)
         target = self._databases[subject.archive.database]
         if target is self._db:
-            moved: Moved = await bounded(self._db, self._db.arun(move, *args, None), TIMEOUT_S, Line.UPKEEP)
+            moved: Moved = await bounded(self._db, self._db.arun(timed, move, *args, None), TIMEOUT_S, Line.UPKEEP)
         else:
             server = self._db if self._db.dialect.has_server else target
-            moved = await bounded(server, self._blocking(lambda: self._db.run(move, *args, target)), TIMEOUT_S)
+            moved = await bounded(server, self._blocking(lambda: self._db.run(timed, move, *args, target)), TIMEOUT_S)
         for _ in range(moved.taken):
             self._record_error(
                 scan,
@@ -267,7 +284,7 @@ class Sweep:
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")
-        return await bounded(self._db, self._db.aread(function, *args), TIMEOUT_S, Line.UPKEEP)
+        return await bounded(self._db, self._db.aread(self._pace.read, function, *args), TIMEOUT_S, Line.UPKEEP)
 
     def _has_time(self) -> bool:
         return monotonic() < self._until

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import timedelta
 from time import monotonic
 
+from rowlock.features.retention.pace import Pace
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sql import reclaim
@@ -23,6 +24,7 @@ from rowlock.store.migrations import verify_version
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.events import Event, Events
+from rowlock.worker.monitoring.metrics import Tally
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.registry import served_databases
 from rowlock.worker.runtime import fault_points
@@ -52,6 +54,7 @@ class Sweeper(Service):
         blocking: Blocking = on_a_thread,
         token: str | None = None,
         paced: bool = True,
+        tally: Tally | None = None,
     ) -> None:
         super().__init__(db, health)
         self._app = app
@@ -59,6 +62,7 @@ class Sweeper(Service):
         self._blocking = blocking
         self._token = token or secrets.token_hex(16)
         self._paced = paced
+        self._tally = tally or Tally()
         self._logged: set[str] = set()
         # Spread the sweeps of many schemas, which share their connections.
         spread_s = 0.0 if db.tenant is None else min(EVERY.total_seconds(), SPREAD_S * len(app.databases))
@@ -85,6 +89,7 @@ class Sweeper(Service):
         begun = monotonic()
         lifecycles, overrides = lifecycles_of(app), app.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, consumed_tables(app))
+        pace = Pace(self._count_claims)
         sweep = Sweep(
             db,
             subjects,
@@ -92,6 +97,7 @@ class Sweeper(Service):
             databases=app.databases,
             blocking=self._blocking,
             until=begun + longest_s,
+            pace=pace,
             paced=self._paced,
         )
         try:
@@ -106,10 +112,13 @@ class Sweeper(Service):
         if report.swept:
             report = replace(report, reclaimed=await self._reclaim())
         fault_points.hit("sweeper")
-        pause = EVERY if report.finished else timedelta(seconds=took)
+        pause = EVERY if report.finished else timedelta(seconds=pace.pause_s())
         await self.query(db.arun(release, turn, pause, sweep.position()))
         self._report(report)
         return report
+
+    def _count_claims(self) -> int:
+        return sum(series.claimed for series in self._tally.of_database(self.db.name).values())
 
     async def _reclaim(self) -> int:
         """Vacuum the SQLite file in small steps, because each step blocks other writers."""
@@ -159,5 +168,5 @@ def sweepers(app: AppView, resources: WorkerResources, outages: Mapping[str, Out
             "sweeper" if len(app.databases) == 1 else f"sweeper@{name}", optional=db.tenant is not None
         )
         outage = outages.get(name) or Outage(db, resources.events, app._meter, resources.stalls)
-        made.append(Sweeper(app, db, ServiceHealth(outage, beat), resources.events))
+        made.append(Sweeper(app, db, ServiceHealth(outage, beat), resources.events, tally=resources.tally))
     return made

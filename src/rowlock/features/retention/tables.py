@@ -53,10 +53,15 @@ class SweptTable:
         """Return the table's name, with its schema if it is declared with one."""
         return f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
 
+    @property
+    def has_integer_key(self) -> bool:
+        """Whether the primary key is one integer column."""
+        return len(self.keys) == 1 and isinstance(self.keys[0].type, sa.Integer)
+
     def in_keys(self, db: SqlContext, keys: Sequence[Key]) -> ColumnElement[bool]:
         """Return the condition that a row's primary key is in `keys`."""
         ids = None
-        if len(self.keys) == 1 and isinstance(self.keys[0].type, sa.Integer) and all(type(k[0]) is int for k in keys):
+        if self.has_integer_key and all(type(k[0]) is int for k in keys):
             ids = f"{db.dialect.quoted(self.keys[0].name)} {db.dialect.in_ids([key[0] for key in keys])}"
         return db.dialect.time_columns.in_keys(ids, self.keys, keys)
 

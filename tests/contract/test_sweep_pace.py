@@ -1,0 +1,115 @@
+"""A sweep's pauses and the size of its transactions follow the time of its statements. That time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Archive, Lifecycle, Retention
+from rowlock.features.retention import pace, sweep, sweep_lease, sweeper
+from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.health import Health
+from rowlock.worker.monitoring.metrics import Tally
+from rowlock.worker.runtime import fault_points
+from support.rows import insert
+
+ROWS = 700
+
+
+class Simulation:
+    """A table of expired rows. Time passes only in the sweep's transactions and pauses."""
+
+    def __init__(self, app: App, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.app = app
+        self.now = 0.0
+        self.pauses: list[float] = []
+        self.chunks: list[int] = []
+        self._monkeypatch = monkeypatch
+        self.table = self._create(engine, "message")
+        self.archive = self._create(engine, "old_message")
+        insert(engine, self.table, [{"id": n + 1, "created_at": datetime(2020, 1, 1, tzinfo=UTC)} for n in range(ROWS)])
+        for module in (pace, sweep, sweeper):
+            monkeypatch.setattr(module, "monotonic", lambda: self.now)
+        monkeypatch.setattr(pace, "asyncio", SimpleNamespace(sleep=self._sleep))
+
+    def _create(self, engine: sa.Engine, name: str) -> sa.Table:
+        created_at = sa.Column("created_at", sa.DateTime(timezone=True))
+        table = sa.Table(name, sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), created_at)
+        table.create(engine)
+        return table
+
+    async def _sleep(self, seconds: float) -> None:
+        self.pauses.append(max(0, seconds))
+        self.now += self.pauses[-1]
+
+    def sweep(self, transaction_s: float, *, claims: int = 0, how: str = "remove") -> Any:
+        """Sweep once. The worker claims `claims` jobs during each transaction."""
+        if how == "move":
+            self.app.lifecycle(self.table, Lifecycle("audit", archive=Archive(self.archive, after="7d", keep="99y")))
+        else:
+            self.app.lifecycle(self.table, Lifecycle("transient", retention=Retention("7d")))
+        resources: Any = SimpleNamespace(health=Health(), events=Events(self.app._hooks), stalls=None, tally=Tally())
+        delete = getattr(sweep, how)
+
+        def timed(*args: Any) -> Any:
+            self.now += transaction_s
+            self.chunks.append(len(args[4]))
+            resources.tally.series("default", "ping", "default").claimed += claims
+            return delete(*args)
+
+        async def once() -> Any:
+            try:
+                return await sweeper.sweepers(self.app, resources, {})[0].sweep()
+            finally:
+                await self.app.aclose()
+
+        self._monkeypatch.setattr(sweep, how, timed)
+        return asyncio.run(once())
+
+
+@pytest.fixture
+def simulation(app_factory: Callable[..., App], engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> Simulation:
+    return Simulation(app_factory(), engine, monkeypatch)
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("how", ["remove", "move"])
+def test_a_fast_database_has_no_ceiling(simulation: Simulation, dialect: str, how: str) -> None:  # contract: N3
+    assert simulation.sweep(0.0001, how=how).swept == ROWS
+    assert simulation.chunks == ([100] * 7 if dialect == "sqlite" else [100, 200, 400])
+    assert simulation.pauses == pytest.approx([0.0003] * len(simulation.chunks))
+
+
+def test_a_slow_database_gets_small_transactions_and_long_pauses(simulation: Simulation) -> None:  # contract: N3
+    assert simulation.sweep(1, claims=10).swept == ROWS
+    assert simulation.chunks == [100] * 7
+    assert simulation.pauses == [3] * 7
+
+
+def test_a_sweep_that_is_behind_its_worker_does_not_pause(simulation: Simulation) -> None:  # contract: N3
+    assert simulation.sweep(1, claims=100).swept == ROWS
+    assert simulation.pauses == [0] * 7
+
+
+def test_a_wait_for_a_connection_counts_as_a_pause(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: N3
+    monkeypatch.setattr(fault_points, "hit", lambda _: setattr(simulation, "now", simulation.now + 0.1))
+    assert simulation.sweep(0.01).swept == ROWS
+    assert set(simulation.pauses) == {0}
+
+
+def test_a_long_pause_is_taken_without_the_lease(simulation: Simulation) -> None:  # contract: N3
+    assert not simulation.sweep(40).finished
+    assert simulation.pauses == [pace.MAX_PAUSE_S, 0]
+    wait_s, _ = simulation.app.databases["default"].run(sweep_lease.peek, sweep_lease.EVERY)
+    assert wait_s == pytest.approx(2 * 3 * 40 - pace.MAX_PAUSE_S, abs=20)
+
+
+def test_transactions_stop_growing_and_shrink_again() -> None:  # contract: N3
+    assert [pace.next_chunk(800, took_s, 900) for took_s in (0.1, 0.4, 0.6)] == [900, 800, 400]
