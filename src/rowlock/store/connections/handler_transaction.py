@@ -37,6 +37,8 @@ INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
 _LIMIT = "rowlock_silence_limit"
 """The entry for the statement that has set the session's limit."""
+_HANDLERS_PLANNER = "rowlock_handlers_planner"
+"""The entry for the planner settings that handlers get back, if the whole session has Rowlock's."""
 
 
 class HandlerTransaction:
@@ -153,6 +155,8 @@ class HandlerTransaction:
         if self.db.tenant is not None:
             initial.use_schema(self.sync, self.db.dialect.quoted(self.db.tenant))
         self.sync.exec_driver_sql(f"SAVEPOINT {self._mark}")
+        if settings := self.sync.info.get(_HANDLERS_PLANNER):  # a rollback to the savepoint undoes this
+            self.db.dialect.connector.planner.restore(self.sync, settings)
         listeners: dict[str, Callable[..., None]] = {
             "commit": self._refuse_commit,
             "rollback": self._refuse_rollback,
@@ -185,6 +189,14 @@ class HandlerTransaction:
             self.sync.commit()
             self.sync.info[_LIMIT] = limit
             self.sync.info.pop(INITIAL_STATE, None)  # a reset must keep the new limit
+
+    def _apply_planner_to_session(self) -> None:
+        """Use Rowlock's planner settings outside of handlers. This saves a statement in each claim and settlement."""
+        if _HANDLERS_PLANNER not in self.sync.info:
+            previous = self.db.dialect.connector.planner.apply(self.sync, local=False)
+            self.sync.commit()
+            self.sync.info[_HANDLERS_PLANNER] = previous
+            self.sync.info.pop(INITIAL_STATE, None)  # a reset must keep the new settings
 
     def _watch(self, _conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
         if self.db.dialect.connector.session_state.irreversible.search(statement):
@@ -264,8 +276,9 @@ class HandlerTransaction:
         """Run a store function after `finish`, without committing."""
         set_verbatim(self.sync, self.db, verbatim=False)
         self.sync.info[JOINED] = WHOLE
+        connector = self.db.dialect.connector
         try:
-            with self._own_statements(), self.db.dialect.connector.reading_times(self.sync):
+            with self._own_statements(), connector.reading_times(self.sync), connector.planner.applied(self.sync):
                 return function(self.sync, self.db, *args, **kwargs)
         except DBAPIError as error:
             errors = self.db.dialect.errors

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf
@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from sqlalchemy.engine import Connection
-from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from rowlock.errors import DatabaseUnavailable, EncodeError, TransactionConflict
@@ -179,7 +179,29 @@ def _after_version_check(db: Database, operation: Operation[T]) -> Operation[T]:
 
 def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
     yield from check_database(db)
-    return (yield from operation)
+    return (yield from _with_own_planner(db, operation))
+
+
+def _with_own_planner(db: Database, operation: Operation[T]) -> Operation[T]:
+    """Use Rowlock's planner settings for an operation in a caller's transaction.
+
+    An enqueue saves these two statements. PostgreSQL plans its lookups anew each time, because they take arrays.
+    """
+    planner = db.dialect.connector.planner
+    previous = yield Step(planner.apply)
+    if not previous:  # this database has no such settings
+        return (yield from operation)
+    restore = Step(lambda conn: planner.restore(conn, previous))
+    try:
+        result = yield from operation
+    except GeneratorExit:  # nobody would run another step
+        raise
+    except BaseException:  # the caller may catch it, and go on
+        with suppress(SQLAlchemyError):  # the transaction has failed, and its rollback will restore the settings
+            yield restore
+        raise
+    yield restore
+    return result
 
 
 def check_database(db: Database) -> Operation[None]:

@@ -12,6 +12,7 @@ from sqlalchemy.engine import URL, Connection, Engine
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.model.job_options import LEASE_MAX, TIMEOUT_MAX
+from rowlock.store.dialects.planner import Planner
 from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.types import DialectContext
 
@@ -150,6 +151,7 @@ class ConnectorHooks(ABC):
     """Whether the drivers' `rollback()` costs a round trip even if no transaction is open."""
     has_transaction_poolers: ClassVar[bool] = False
     """Whether Rowlock supports transaction poolers for this database."""
+    planner: ClassVar[Planner] = Planner({})
     handler_session: ClassVar[str | None] = None
     """The statement that applies the session settings to each handler transaction behind a pooler."""
 

@@ -70,10 +70,11 @@ class LockSession(HandlerTransaction):
         return None if self.is_cut else session_id
 
     def load_session_id(self) -> None:
-        """Limit the session's silence, and read the server's session id, once per connection."""
+        """Configure the session, and read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection
         if not self.db.pooler:
             self._limit_silence(local=False)
+            self._apply_planner_to_session()  # behind a pooler, no statement is prepared, so no plan is kept
         if SESSION_ID_KEY not in self.sync.info:
             self.sync.info[SESSION_ID_KEY] = table_dialect(self.db).session_id(self.sync)
             self.sync.commit()

@@ -10,8 +10,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
 from rowlock.store.dialects.citus import queries as sql
+from rowlock.store.dialects.planner import Planner
 from rowlock.store.dialects.postgresql.catalog import PostgreSQLCatalog
-from rowlock.store.dialects.postgresql.connector import PostgreSQLConnector
+from rowlock.store.dialects.postgresql.connector import PLANNER_SETTINGS, PostgreSQLConnector
 from rowlock.store.dialects.postgresql.enqueue import PostgreSQLEnqueue
 from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.types import DialectContext, cached_text
@@ -25,6 +26,7 @@ class CitusConnector(PostgreSQLConnector):
         # Hiding the shards from pg_class makes asyncpg's type lookup take seconds on each new connection.
         "citus.override_table_visibility": "off",
     }
+    planner: ClassVar[Planner] = Planner(PLANNER_SETTINGS | {"plan_cache_mode": session_overrides["plan_cache_mode"]})
 
     def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:
         settings = sql.own_settings(db.wait_ms) if own else sql.HANDLER_SETTINGS

@@ -1,0 +1,56 @@
+"""Plan Rowlock's statements in a handler's or a caller's session as in its own: `dialect.connector.planner`.
+
+PostgreSQL keeps the plan of a prepared statement until the table's next ANALYZE. With default settings, the plan for a
+small table reads every row, and still does when the table is large. The application's statements, including its
+deferred triggers, must keep the application's settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import SQLAlchemyError
+
+from rowlock.store.driver import direct
+from rowlock.store.types import cached_text
+
+Settings = Mapping[str, str]
+
+
+class Planner:
+    """The planner settings of Rowlock's statements. Only PostgreSQL has any. Without them, nothing is sent."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+
+    def apply(self, conn: Connection, *, local: bool = True) -> Settings:
+        """Use Rowlock's settings in the transaction (`local`) or in the session. Return the previous ones."""
+        return _swap(conn, self._settings, local=local)
+
+    def restore(self, conn: Connection, previous: Settings) -> None:
+        """Use the settings that `apply` has returned, for the rest of the transaction."""
+        _swap(conn, previous, local=True)
+
+    @contextmanager
+    def applied(self, conn: Connection) -> Generator[None]:
+        """Use Rowlock's settings in a block within a transaction."""
+        previous = self.apply(conn)
+        try:
+            yield
+        except Exception:
+            with suppress(SQLAlchemyError):  # the transaction has failed, and its rollback will restore them
+                self.restore(conn, previous)
+            raise
+        self.restore(conn, previous)
+
+
+def _swap(conn: Connection, settings: Settings, *, local: bool) -> Settings:
+    if not settings:
+        return {}
+    reads = ", ".join(f"current_setting('{name}') AS {name}" for name in settings)
+    writes = ", ".join(f"set_config('{name}', :{name}, {local})" for name in settings)
+    statement = f"WITH previous AS MATERIALIZED (SELECT {reads}) SELECT previous.*, {writes} FROM previous"
+    [row] = direct.fetch(conn, cached_text(statement), settings)
+    return {name: getattr(row, name) for name in settings}
