@@ -23,6 +23,24 @@ groups:
           summary: "{{ $labels.job }} has no running worker"
           description: "Read the worker's last log lines, and start it again."
 
+      # Only for tenant schemas. Delete this rule, too, if you scale to zero workers.
+      - alert: RowlockSchemasWithoutWorker
+        expr: >-
+          count by (job, namespace) (max by (job, namespace, database) (rowlock_schema_workers) == 0)
+          unless on (job, namespace) ALERTS{alertname=~"RowlockDatabaseDown|RowlockNoWorker|RowlockWorkersFail"}
+        for: 5m
+        annotations:
+          summary: "{{ $value }} of {{ $labels.job }}'s schemas have no running worker"
+          description: "The query `rowlock_schema_workers == 0` names them. Start their worker, or add them to another's --schema."
+
+      - alert: RowlockJobsNotCounted
+        expr: >-
+          count by (job, namespace, database) (rowlock_database_counted == 0 and rowlock_database_up == 1)
+        for: 5m
+        annotations:
+          summary: "{{ $labels.job }} can't count the jobs in its database {{ $labels.database }}"
+          description: "The database answers, but counting fails or hangs, so waiting and failed jobs raise no alert. Try `rowlock status`."
+
       - alert: RowlockWorkersFail
         expr: >-
           count by (job, namespace) (sum by (job, namespace, instance) (rate(rowlock_loop_failures_total[2m])) > 0)

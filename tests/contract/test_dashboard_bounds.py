@@ -101,7 +101,7 @@ def test_twice_the_data_is_read_in_as_many_rows(  # contract: D8
         for start in (1, 1 + EACH):
             grow(table, engine, shared, start)
             rounds.append({path: rows_of(ada.text, path) for path in (*PAGES, f"/jobs/{shared}")})
-            rounds[-1] |= {"status": rows_of(app.status), "metrics": rows_of(Backlog(app)._count)}
+            rounds[-1] |= {"status": rows_of(app.status), "metrics": rows_of(Backlog(app)._count, "default")}
 
     assert all(rounds[1].values())
     assert {name: (rounds[0][name], rows) for name, rows in rounds[1].items() if rows > rounds[0][name] + 10} == {}

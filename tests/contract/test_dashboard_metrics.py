@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from rowlock import Access, App
 from rowlock.store.workers import write_alive
-from rowlock.worker.process.endpoint import backlog
+from rowlock.worker.process.endpoint import cached_read
 from support.visitor import Visitor, by_name
 from support.waiting import BOUND
 
@@ -21,14 +21,8 @@ http_only = pytest.mark.databases("sqlite", reason="D3: about requests")
 @pytest.fixture(autouse=True)
 def always_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make each scrape count again, and wait for the result."""
-    monkeypatch.setattr(backlog, "TIMEOUT_S", BOUND)
-    read = backlog.Backlog.read
-
-    def read_again(self: Any) -> Any:
-        self._counted_at = float("-inf")
-        return read(self)
-
-    monkeypatch.setattr(backlog.Backlog, "read", read_again)
+    monkeypatch.setattr(cached_read, "TIMEOUT_S", BOUND)
+    monkeypatch.setattr(cached_read, "FRESH_S", 0)
 
 
 def test_the_backlog_is_there_without_a_worker(app: App, ping: Any) -> None:  # contract: H6

@@ -12,9 +12,9 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.worker.process.endpoint import backlog
+from rowlock.worker.process.endpoint import backlog, cached_read
 from support.databases import Database
-from support.waiting import Signal, wait_until
+from support.waiting import BOUND, Signal, wait_until
 
 pytestmark = [pytest.mark.rest, pytest.mark.databases("postgresql", reason="S5: only PostgreSQL has vacuum")]
 HISTORY = """
@@ -111,14 +111,14 @@ def test_status_names_what_holds_back_vacuum(app: App, own_database: Database, h
 @pytest.fixture
 def scrape(app: App, own_database: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], list[float]]]:
     """Read a gauge as a role that can't see when the transactions of other roles began."""
-    monkeypatch.setattr(backlog, "FRESH_S", 3600)
+    monkeypatch.setattr(cached_read, "FRESH_S", 0)
+    monkeypatch.setattr(cached_read, "TIMEOUT_S", BOUND)
     run(own_database, "CREATE ROLE scraper LOGIN", "GRANT USAGE ON SCHEMA public TO scraper")
     run(own_database, "GRANT SELECT ON ALL TABLES IN SCHEMA public TO scraper")
     with closing(App(sa.make_url(own_database.url).set(username="scraper").render_as_string())) as scraped:
         source = backlog.Backlog(scraped)
 
         def read(name: str) -> list[float]:
-            source._count()
             return [sample.value for metric in source.read() if metric.name == name for sample in metric.samples]
 
         yield read

@@ -32,8 +32,8 @@ GROW = f"""
 INSERT INTO rowlock_job (job, fingerprint, payload, max_attempts, timeout_ms, run_at)
 SELECT 'other', 'f', '{{}}', 1, 1000, now() + interval '1 day' FROM generate_series(1, {MANY})"""
 SETTINGS = """
-SELECT string_agg(name || '=' || setting, ',' ORDER BY name) FROM pg_settings WHERE starts_with(category, 'Query Tuning')
-    OR name = 'max_parallel_workers_per_gather'"""
+SELECT string_agg(name || '=' || setting, ',' ORDER BY name) FROM pg_settings
+ WHERE starts_with(category, 'Query Tuning') OR name = 'max_parallel_workers_per_gather'"""
 GO = Signal[int]("go")
 
 

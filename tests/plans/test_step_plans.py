@@ -15,6 +15,7 @@ from rowlock.features.steps.positions import count_positions
 from rowlock.features.steps.waking import find_unread_of, wake
 from rowlock.model.settlement import Phase, State
 from rowlock.store import schema
+from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, list_
 from rowlock.store.jobs.sagas import held_up_by_descendant
 from support.databases import Database
@@ -70,3 +71,22 @@ def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dial
     costs = {name: table.db.run(cost, name) for name in QUERIES}
     assert max(costs.values()) <= 25 * JOBS, costs
     assert max(costs["cancelled"], costs["unread"]) <= JOBS / 8, costs
+
+
+@pytest.mark.databases("postgresql", reason="S5: its plan for a join changes with the data")
+def test_counting_sleeping_workflows_reads_no_finished_job(table: JobTable) -> None:  # contract: S5, H6
+    sleeping = 1_500
+    jobs = f"""
+INSERT INTO rowlock_job (job, fingerprint, payload, max_attempts, timeout_ms, state, run_at, finished_at)
+SELECT 'a', 'f', '{{}}', 3, 1000, CASE WHEN mod(n, 10) = 0 THEN 'pending' ELSE 'succeeded' END, '2999-01-01',
+       CASE WHEN mod(n, 10) > 0 THEN now() END FROM generate_series(1, {10 * sleeping}) n"""
+    steps = """
+INSERT INTO rowlock_step (job_id, name, kind, number, status, value, started_at, saved_at)
+SELECT id, 'nap', 'sleep', 1, CASE state WHEN 'pending' THEN 'waiting' ELSE 'done' END, 'null', now(), now()
+  FROM rowlock_job ORDER BY id"""
+    with table.db.engine().connect() as conn:
+        for statement in (jobs, steps, "VACUUM ANALYZE rowlock_job, rowlock_step"):
+            conn.exec_driver_sql(statement)
+        read = measure(conn, lambda: counts(conn, table.db, [State.PENDING]))
+    assert [each.waiting for each in read.answer] == [sleeping]
+    assert read.rows <= 2 * sleeping, read.plans

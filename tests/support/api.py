@@ -263,7 +263,7 @@ def _handler() -> None: ...
 
 def _metrics() -> list[str]:
     with closing(App("sqlite:///unused.db", settings={})) as app:
-        every = [*app.metrics().values(), *Backlog(app)._metrics({})]
+        every = [*app.metrics().values(), *Backlog(app)._check_metrics({}), *Backlog(app)._count_metrics({})]
     return sorted(f"{each.name}({', '.join(each.labels)}): {each.kind}" for each in every)
 
 

@@ -11,5 +11,5 @@ from support.waiting import wait_until
 def counted(app: App) -> list[Metric]:
     """Wait for the first count, which can take longer than a scrape on a busy machine."""
     backlog = Backlog(app)
-    wait_until(lambda: any(each.name == "rowlock_database_up" and each.value() for each in backlog.read()))
+    wait_until(lambda: any(each.name == "rowlock_database_counted" and each.value() for each in backlog.read()))
     return backlog.read()

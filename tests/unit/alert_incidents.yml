@@ -47,6 +47,7 @@ tests:
       - {series: 'rowlock_slots{job="shop", instance="a"}', values: 4x40}
       - {series: 'rowlock_database_up{job="shop", instance="a"}', values: 1x5 0x9 1x25}
       - {series: 'rowlock_database_up{job="shop", instance="web"}', values: 1x5 0x9 1x25}
+      - {series: 'rowlock_database_counted{job="shop", instance="web"}', values: 1x5 0x9 1x25}
       - {series: 'rowlock_loop_failures_total{job="shop", instance="a", loop="waker"}', values: 0x4 0+12x11 132x24}
       - {series: 'rowlock_loop_failures_total{job="shop", instance="a", loop="settler"}', values: 0x4 0+12x11 132x24}
       - {series: 'rowlock_lost_total{job="shop", instance="a"}', values: 0x16 3x24}
@@ -56,6 +57,37 @@ tests:
         eval_time: 40m
         exp_samples:
           - {labels: '{alertname="RowlockDatabaseDown", job="shop"}', value: 1}
+
+  - name: One of two workers dies, and the other doesn't count its schemas
+    interval: 1m
+    input_series:
+      - {series: 'rowlock_slots{job="shop", instance="a"}', values: 4x40}
+      - {series: 'rowlock_schema_workers{job="shop", instance="a", database="default.acme"}', values: 1x40}
+      - {series: 'rowlock_schema_workers{job="shop", instance="a", database="default.globex"}', values: 1x8 0x32}
+      - {series: 'rowlock_schema_workers{job="shop", instance="a", database="default.initech"}', values: 1x8 0x32}
+      - {series: 'rowlock_schema_workers{job="blog", instance="b", database="default.acme"}', values: 1x8 0x1 1x30}
+    promql_expr_test:
+      - expr: *ever_fired
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="RowlockSchemasWithoutWorker", job="shop"}', value: 1}
+
+  - name: Counting hangs in an application without a worker, and is only slow in another
+    interval: 1m
+    input_series:
+      - {series: 'rowlock_database_up{job="shop", instance="web"}', values: 1x40}
+      - {series: 'rowlock_database_counted{job="shop", instance="web"}', values: 1x5 0x35}
+      - {series: 'rowlock_workers{job="shop", instance="web"}', values: 1x20 0x20}
+      - {series: 'rowlock_schema_workers{job="shop", instance="web", database="default.acme"}', values: 1x20 0x20}
+      - {series: 'rowlock_slots{job="blog", instance="b"}', values: 4x40}
+      - {series: 'rowlock_database_up{job="blog", instance="b"}', values: 1x40}
+      - {series: 'rowlock_database_counted{job="blog", instance="b"}', values: 0x2 1x38}
+    promql_expr_test:
+      - expr: *ever_fired
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="RowlockJobsNotCounted", job="shop"}', value: 1}
+          - {labels: '{alertname="RowlockNoWorker", job="shop"}', value: 1}
 
   - name: A saga has been dead for a long time, and isn't compensated
     interval: 1m

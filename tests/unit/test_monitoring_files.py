@@ -7,24 +7,25 @@ import os
 import re
 import shutil
 import subprocess
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from rowlock import App
-from rowlock.worker.process.endpoint.backlog import Backlog
+from rowlock.testing import TestApp
 from rowlock.worker.process.endpoint.exposition import families
+from support.metrics import counted
+from support.tenants import Shop
 
 DOCS = Path(__file__).parents[2] / "docs"
 ALERTS = DOCS / "assets" / "rowlock-alerts.yml"
 
 
 @pytest.fixture
-def metrics(tmp_path: Path) -> dict[str, tuple[str, ...]]:
+def metrics() -> dict[str, tuple[str, ...]]:
     """Each name as Prometheus has it, with its labels."""
-    with closing(App(f"sqlite:///{tmp_path}/empty.db")) as app:
-        every = [*app.metrics().values(), *Backlog(app).read()]
+    app = Shop(["acme"]).app
+    with TestApp(app):
+        every = [*app.metrics().values(), *counted(app)]
     names = {metric.name: name for metric, name in zip(every, families(every), strict=True)}
     return {names[metric.name]: metric.labels for metric in every}
 
@@ -32,7 +33,7 @@ def metrics(tmp_path: Path) -> dict[str, tuple[str, ...]]:
 def test_every_expression_uses_existing_metrics(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
     dashboard = json.loads((DOCS / "assets" / "rowlock-grafana.json").read_text())
     alerts = re.findall(r"expr: (.*?)\n +(?:for|annotations):", ALERTS.read_text(), re.DOTALL)
-    assert len(alerts) == 8
+    assert len(alerts) == 10
     for expression in [*alerts, *(target["expr"] for panel in dashboard["panels"] for target in panel["targets"])]:
         names = re.findall(r"rowlock_\w+?(?=_bucket|\W)", expression)
         labels = {"job", "namespace", "instance", "le", "alertname"}.union(*(metrics[name] for name in names))

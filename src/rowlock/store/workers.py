@@ -139,6 +139,14 @@ def _rows(conn: Connection, db: SqlContext, query: Select[Any]) -> list[Any]:
     return rows
 
 
+def count_by_tenant(conn: Connection, db: SqlContext) -> Counter[str]:
+    """Return the number of live workers that serve each tenant schema. This reads only the main schema `db`."""
+    c = schema.worker.c
+    is_alive = c.ended_at.is_(None) & (c.seen_at > database_now(conn, db) - HEARTBEAT_TIMEOUT)
+    lists = conn.scalars(select(c.tenants).where(is_alive, c.tenants.is_not(None)))
+    return Counter(tenant for tenants in lists for tenant in str(tenants).split(","))
+
+
 def live_slots(workers: Iterable[WorkerInfo]) -> Counter[str]:
     """Return the total concurrency of the live workers, for each queue that one of them serves."""
     slots = Counter[str]()

@@ -22,7 +22,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import Ending, State
-from rowlock.store.admin.by_state import HAS_WAIT, IS_RETRIED, WAS_TRIED, by_index
+from rowlock.store.admin.by_state import IS_RETRIED, WAS_TRIED, by_index
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
@@ -208,10 +208,16 @@ def _state(shown: Any) -> State | Ending:
 
 
 def _waiting_sql(db: SqlContext) -> str:
+    # Look up each job by its id. For a join, the planner can choose to read all finished jobs, too.
+    queue = (
+        f"SELECT queue FROM rowlock_job WHERE id = w.job_id AND {db.dialect.is_still(State.PENDING)}"
+        f" AND NOT {WAS_TRIED} AND run_at > {db.dialect.scan_now(db)}"
+    )
+    # `+ 0` keeps it from reading all steps in the order of their primary key. A WHERE would repeat each lookup.
+    waits = f"SELECT DISTINCT w.job_id + 0 AS job_id, ({queue}) AS queue FROM rowlock_step w WHERE w.status = 'waiting'"
     return (
-        f"SELECT 'waiting', 'pending', queue, NULL, NULL, COUNT(*), 0, 0, NULL, NULL, 0 FROM rowlock_job"
-        f" WHERE {HAS_WAIT} AND {db.dialect.is_still(State.PENDING)} AND NOT {WAS_TRIED}"
-        f" AND run_at > {db.dialect.scan_now(db)} GROUP BY queue"
+        f"SELECT 'waiting', 'pending', queue, NULL, NULL, COUNT(*), 0, 0, NULL, NULL, 0 FROM ({waits}) AS waits"
+        " GROUP BY queue HAVING COUNT(queue) > 0"
     )
 
 

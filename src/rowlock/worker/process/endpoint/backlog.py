@@ -1,16 +1,18 @@
-"""The metrics that come from the database: queue sizes, ages and live workers. They exist when no worker does."""
+"""The metrics that come from the database: queue sizes, ages and live workers. They exist when no worker does.
+
+Counting jobs takes longer as they grow in number. So a separate check, which stays fast, decides if a database is up.
+"""
 
 from __future__ import annotations
 
-import threading
 from collections import defaultdict
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from itertools import product
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
@@ -27,26 +29,35 @@ from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import describe_error, log_failure
 from rowlock.worker.monitoring.metrics import Metric, Sample, gauge
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+from rowlock.worker.process.endpoint.cached_read import CachedRead
 from rowlock.worker.registry import queues_of
 from rowlock.worker.setup.application import AppView
 
-FRESH_S = 15.0
-"""How long the counts are cached."""
-TIMEOUT_S = 3.0
-"""How long a scrape waits for a new count."""
-LOST_S = 60.0
-"""A count that runs longer than this is considered hung, and a new one starts."""
+T = TypeVar("T")
+
+CHECK_HUNG_S = 15.0
+"""A database is down if its check takes longer."""
+COUNT_HUNG_S = 300.0
+"""The previous counts are dropped if counting takes longer."""
 STATES = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED)
 KINDS: tuple[str, ...] = ("due", "retrying", "waiting", "scheduled", "running", "dead", "blocked")
 
 
+class _Check(NamedTuple):
+    """The live workers and the oldest transaction of a database that is up."""
+
+    workers: int
+    tenant_workers: Mapping[str, int]
+    """The number of live workers of each listed schema, by its database name."""
+    oldest_transaction_s: float | None
+
+
 class _Reading(NamedTuple):
-    """The job counts and the number of live workers of one database or tenant schema."""
+    """The job counts of one database or tenant schema."""
 
     counts: list[Count]
-    workers: int
     uncompensated: int
-    oldest_transaction_s: float | None = None
+    counted_at: datetime
 
 
 class _OldestTransaction:
@@ -75,88 +86,117 @@ class _OldestTransaction:
 
 
 class Backlog:
-    """Cached job counts per queue. A thread refreshes them on demand, at most every 15 s."""
+    """Cached job counts per queue. Threads refresh them on demand, at most every 15 s.
 
-    def __init__(self, app: AppView) -> None:
+    `counted` names the databases and tenant schemas whose jobs are counted. The default is all.
+    """
+
+    def __init__(self, app: AppView, counted: Collection[str] | None = None) -> None:
         self._app = app
-        self._lock = threading.Lock()
-        self._counting: threading.Thread | None = None
-        self._counted_at = self._began_at = float("-inf")
-        self._readings: dict[str, _Reading | None] = {}
-        """The last reading of each database and tenant schema, or None if it has failed."""
+        self._counted = list(app.databases if counted is None else counted)
         self._queues = queues_of(app)
         self._oldest_transactions = defaultdict[str, _OldestTransaction](_OldestTransaction)
+        self._failing: set[tuple[str, str]] = set()
+        names = [name for name, db in app.databases.items() if db.tenant is None]
+        self._checks = {name: CachedRead(partial(self._check, name), hung_s=CHECK_HUNG_S) for name in names}
+        self._counts = {name: CachedRead(partial(self._count, name), hung_s=COUNT_HUNG_S) for name in names}
 
     def read(self) -> list[Metric]:
-        """Return the last counts. A database that fails, or hasn't answered for a while, is reported as down."""
-        with self._lock:
-            now, counting = monotonic(), self._counting
-            is_busy = counting is not None and counting.is_alive() and now - self._began_at < LOST_S
-            if now - self._counted_at > FRESH_S and not is_busy:
-                self._began_at = now
-                thread = threading.Thread(target=self._count, name="rowlock-backlog", daemon=True)
-                with suppress(RuntimeError):  # can't start a thread; the next call retries
-                    thread.start()
-                    counting = self._counting = thread
-        if counting is not None:
-            counting.join(max(0.0, self._began_at + TIMEOUT_S - now))
-        is_stale = monotonic() - self._counted_at >= 2 * FRESH_S
-        return self._metrics({name: each for name, each in self._readings.items() if each and not is_stale})
+        """Return the latest metrics. A database whose check fails or hangs is reported as down, without counts."""
+        scraped_at = monotonic()
+        checks = _results(self._checks, scraped_at)
+        counted = _results({name: self._counts[name] for name in checks}, scraped_at)
+        readings = {name: reading for schemas in counted.values() for name, reading in schemas.items()}
+        return [*self._check_metrics(checks), *self._count_metrics(readings)]
 
-    def _metrics(self, readings: Mapping[str, _Reading]) -> list[Metric]:
-        databases = self._app.databases
-        up = {name: int(name in readings) for name, db in databases.items() if db.tenant is None}
-        live = {name: readings[name].workers for name in up if name in readings}
-        found = [count for each in readings.values() for count in each.counts]
-        queues = {queue for name in readings for queue in self._queues.get(name, ())}
-        stopped = dict.fromkeys(live, 0)
-        for name, each in readings.items():
-            stopped[databases[name].declared_name] += each.uncompensated
-        ages = {name: age for name, each in readings.items() if (age := each.oldest_transaction_s) is not None}
-        return [
-            *metrics_of(found, queues),
-            gauge("rowlock_database_up", "Whether the jobs of a database can be counted", "database", up),
+    def _check_metrics(self, checks: Mapping[str, _Check]) -> list[Metric]:
+        up = {name: int(name in checks) for name in self._checks}
+        live = {name: each.workers for name, each in checks.items()}
+        ages = {name: age for name, each in checks.items() if (age := each.oldest_transaction_s) is not None}
+        metrics = [
+            gauge("rowlock_database_up", "Whether a database answers", "database", up),
             gauge("rowlock_workers", "Worker processes with a recent heartbeat", "database", live),
-            gauge("rowlock_uncompensated_jobs", "Dead or blocked sagas", "database", stopped),
             gauge("rowlock_oldest_transaction_seconds", "Age of what holds back vacuum", "database", ages),
-            *_tenant_metrics([name for name in databases if name not in up], readings),
+        ]
+        if tenants := {name: count for each in checks.values() for name, count in each.tenant_workers.items()}:
+            metrics.append(gauge("rowlock_schema_workers", "Live workers of a listed schema", "database", tenants))
+        return metrics
+
+    def _count_metrics(self, readings: Mapping[str, _Reading]) -> list[Metric]:
+        has_counts = {name: int(name in readings) for name in self._counts}
+        queues = {queue for name in readings for queue in self._queues.get(name, ())}
+        stopped = defaultdict[str, int](int)
+        for name, each in readings.items():
+            stopped[self._app.databases[name].declared_name] += each.uncompensated
+        return [
+            *_queue_metrics(readings.values(), queues),
+            gauge("rowlock_database_counted", "Whether the jobs of a database can be counted", "database", has_counts),
+            gauge("rowlock_uncompensated_jobs", "Dead or blocked sagas", "database", stopped),
+            *_tenant_metrics([name for name in self._counted if name not in has_counts], readings),
         ]
 
-    def _count(self) -> None:
-        readings: dict[str, _Reading | None] = {}
-        for db in sorted(self._app.databases.values(), key=lambda db: db.tenant is not None):
-            is_down = db.tenant is not None and readings[db.declared_name] is None
-            readings[db.name] = None if is_down else self._reading(db)
-        self._readings, self._counted_at = readings, monotonic()
+    def _check(self, name: str) -> _Check | None:
+        return self._try("read the workers", self._app.databases[name], lambda db: db.run(self._read_check))
 
-    def _reading(self, db: Database) -> _Reading | None:
-        """Count in one database. Log a failure only once, because every scrape would repeat it."""
-        try:
-            reading = db.run(_read if db.tenant is None else with_lock_timeout(_read))
-            if db.tenant is None:
-                reading = reading._replace(oldest_transaction_s=db.run(self._oldest_transactions[db.name].age_s))
-            for table in consumed_tables(self._app):
-                # An empty table reports 0, and an unreadable one nothing.
-                if table.database == db.name and (rows := db.run(table.counts, STATES)) is not None:
-                    reading.counts.extend(rows or [Count(table.queue, State.PENDING, 0, 0)])
-        except Exception as error:  # noqa: BLE001 - one broken database must not hide the others
-            if db.name in self._readings and self._readings[db.name] is None:
-                return None
-            if isinstance(error, DATABASE_FAILURES):
-                log.warning("/metrics can't count the jobs of database %r: %s", db.name, describe_error(error))
-            else:
-                log_failure(error, "/metrics can't count the jobs of database %r", db.name)
-            return None
+    def _read_check(self, conn: Connection, db: Database) -> _Check:
+        alive = sum(each.is_alive for each in workers.list_(conn, db))
+        schemas = [each for each in self._app.databases.values() if each.declared_name == db.name and each.tenant]
+        serving = workers.count_by_tenant(conn, db) if schemas else {}
+        tenant_workers = {each.name: serving.get(str(each.tenant), 0) for each in schemas}
+        return _Check(alive, tenant_workers, self._oldest_transactions[db.name].age_s(conn, db))
+
+    def _count(self, name: str) -> dict[str, _Reading]:
+        """Count in a database and its tenant schemas. Leave out those that fail."""
+        readings: dict[str, _Reading] = {}
+        for each in self._counted:
+            db = self._app.databases[each]
+            if db.declared_name != name:
+                continue
+            if reading := self._try("count the jobs", db, self._reading):
+                readings[each] = reading
+            elif self._check(name) is None:  # in an outage, each further schema would wait for a timeout
+                break
+        return readings
+
+    def _reading(self, db: Database) -> _Reading:
+        reading = db.run(_read if db.tenant is None else with_lock_timeout(_read))
+        for table in consumed_tables(self._app):
+            # An empty table reports 0, and an unreadable one nothing.
+            if table.database == db.name and (rows := db.run(table.counts, STATES)) is not None:
+                reading.counts.extend(rows or [Count(table.queue, State.PENDING, 0, 0)])
         return reading
+
+    def _try(self, what: str, db: Database, read: Callable[[Database], T]) -> T | None:
+        """Return the result of `read`, or None. Log a failure only once, because every scrape would repeat it."""
+        try:
+            result = read(db)
+        except Exception as error:  # noqa: BLE001 - one broken database must not hide the others
+            if (what, db.name) in self._failing:
+                return None
+            self._failing.add((what, db.name))
+            if isinstance(error, DATABASE_FAILURES):
+                log.warning("/metrics can't %s of database %r: %s", what, db.name, describe_error(error))
+            else:
+                log_failure(error, "/metrics can't %s of database %r", what, db.name)
+            return None
+        self._failing.discard((what, db.name))
+        return result
+
+
+def _results(reads: Mapping[str, CachedRead[T]], scraped_at: float) -> dict[str, T]:
+    """Return the valid results by database. The reads run side by side, so one that hangs holds up no other."""
+    for read in reads.values():
+        read.refresh()
+    return {name: result for name, read in reads.items() if (result := read.result(scraped_at)) is not None}
 
 
 def _read(conn: Connection, db: Database) -> _Reading:
-    alive = 0 if db.tenant is not None else sum(each.is_alive for each in workers.list_(conn, db))
+    counted_at = datetime.now(UTC)
     found = counts(conn, db, STATES)
     if any(each.due for each in found) and has_ordered_jobs(conn, db):
         now = database_now(conn, db)
         found = [_with_age_in_turn(conn, db, each, now) if each.due else each for each in found]
-    return _Reading(found, alive, sagas.stopped(conn, db)[0])
+    return _Reading(found, sagas.stopped(conn, db)[0], counted_at)
 
 
 def _with_age_in_turn(conn: Connection, db: Database, count: Count, now: datetime) -> Count:
@@ -180,19 +220,19 @@ def _tenant_metrics(tenants: Collection[str], readings: Mapping[str, _Reading]) 
     ]
 
 
-def metrics_of(found: Collection[Count], queues: Collection[str] = ()) -> list[Metric]:
+def _queue_metrics(readings: Collection[_Reading], queues: Collection[str]) -> list[Metric]:
     """Return the counts as metrics. Empty `queues` report 0, so that alerts can see an increase."""
-    now = datetime.now(UTC)
-    numbers = dict.fromkeys(product(sorted({*queues, *(each.queue for each in found)}), KINDS), 0)
+    found = [(each, reading.counted_at) for reading in readings for each in reading.counts]
+    numbers = dict.fromkeys(product(sorted({*queues, *(each.queue for each, _ in found)}), KINDS), 0)
     ages = dict.fromkeys((queue for queue, _ in numbers), 0.0)
-    for each in found:
+    for each, counted_at in found:
         if each.state is not State.PENDING:
             numbers[each.queue, str(each.state)] += each.count
             continue
         for phase in Phase:
             numbers[each.queue, phase.value] += getattr(each, phase)
-        if each.oldest is not None:
-            ages[each.queue] = max(ages[each.queue], (now - each.oldest).total_seconds())
+        if each.oldest is not None:  # that job may have started since the count, so its age stops there
+            ages[each.queue] = max(ages[each.queue], (counted_at - each.oldest).total_seconds())
     records = tuple(Sample({"queue": queue, "state": kind}, count) for (queue, kind), count in numbers.items())
     oldest = tuple(Sample({"queue": queue}, age) for queue, age in ages.items())
     return [

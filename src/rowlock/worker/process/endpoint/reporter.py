@@ -10,6 +10,7 @@ from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process.endpoint.backlog import Backlog
 from rowlock.worker.process.endpoint.exposition import families
 from rowlock.worker.process.endpoint.report import Report
+from rowlock.worker.registry import served_databases
 from rowlock.worker.setup.application import AppView
 
 _FOLDERS = re.compile(r"(?<= at )(?:[A-Za-z]:)?[/\\][^:]*[/\\](?=[^/\\]+:\d+:)")
@@ -26,7 +27,7 @@ class Reporter:
         """Whether startup has finished."""
         self._health = health
         self._metrics = metrics
-        self._backlog = Backlog(app)
+        self._backlog = Backlog(app, served_databases(app))
 
     def report(self, *, with_backlog: bool = True) -> Report:
         """Return the report. `with_backlog` adds queue sizes, which only one supervised process should query."""
