@@ -237,3 +237,25 @@ def test_settlements_keep_all_characters(database: Database, charset: str, tmp_p
         """,
         migrate=True,
     )
+
+
+@pytest.mark.databases("postgresql", reason="S5: only its sessions keep plans")
+def test_a_settlement_scans_no_job_and_a_deferred_trigger_keeps_its_plans(database: Database, tmp_path: Path) -> None:
+    # contract: S5, C7
+    site_with_tasks(tmp_path, database.url).run(
+        """
+        tasks.execute(
+            "VACUUM ANALYZE rowlock_job",
+            "CREATE TABLE seen (seqscan text, scanned bigint)",
+            "CREATE FUNCTION look() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN UPDATE seen SET"
+            " seqscan = current_setting('enable_seqscan'),"
+            " scanned = pg_stat_get_xact_tuples_returned('rowlock_job'::regclass); RETURN NULL; END $$",
+            "CREATE CONSTRAINT TRIGGER look AFTER INSERT ON seen INITIALLY DEFERRED"
+            " FOR EACH ROW EXECUTE FUNCTION look()",
+        )
+        with app.worker_thread():
+            assert finished(tasks.atomic.enqueue("INSERT INTO seen DEFAULT VALUES")).errors == []
+        assert tasks.execute("SELECT * FROM seen") == ["on", 0]
+        """,
+        migrate=True,
+    )
