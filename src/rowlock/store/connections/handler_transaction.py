@@ -193,7 +193,7 @@ class HandlerTransaction:
     def _apply_planner_to_session(self) -> None:
         """Use Rowlock's planner settings outside of handlers. This saves a statement in each claim and settlement."""
         if _HANDLERS_PLANNER not in self.sync.info:
-            previous = self.db.dialect.connector.planner.apply(self.sync, local=False)
+            previous = self.db.dialect.connector.planner.use(self.sync, local=False)
             self.sync.commit()
             self.sync.info[_HANDLERS_PLANNER] = previous
             self.sync.info.pop(INITIAL_STATE, None)  # a reset must keep the new settings
@@ -278,7 +278,7 @@ class HandlerTransaction:
         self.sync.info[JOINED] = WHOLE
         connector = self.db.dialect.connector
         try:
-            with self._own_statements(), connector.reading_times(self.sync), connector.planner.applied(self.sync):
+            with self._own_statements(), connector.reading_times(self.sync), connector.planner.in_use(self.sync):
                 return function(self.sync, self.db, *args, **kwargs)
         except DBAPIError as error:
             errors = self.db.dialect.errors

@@ -188,7 +188,7 @@ def _with_own_planner(db: Database, operation: Operation[T]) -> Operation[T]:
     An enqueue saves these two statements. PostgreSQL plans its lookups anew each time, because they take arrays.
     """
     planner = db.dialect.connector.planner
-    previous = yield Step(planner.apply)
+    previous = yield Step(planner.use)
     if not previous:  # this database has no such settings
         return (yield from operation)
     restore = Step(lambda conn: planner.restore(conn, previous))

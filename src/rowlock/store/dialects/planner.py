@@ -25,18 +25,18 @@ class Planner:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
 
-    def apply(self, conn: Connection, *, local: bool = True) -> Settings:
+    def use(self, conn: Connection, *, local: bool = True) -> Settings:
         """Use Rowlock's settings in the transaction (`local`) or in the session. Return the previous ones."""
         return _swap(conn, self._settings, local=local)
 
     def restore(self, conn: Connection, previous: Settings) -> None:
-        """Use the settings that `apply` has returned, for the rest of the transaction."""
+        """Use the settings that `use` has returned, for the rest of the transaction."""
         _swap(conn, previous, local=True)
 
     @contextmanager
-    def applied(self, conn: Connection) -> Generator[None]:
+    def in_use(self, conn: Connection) -> Generator[None]:
         """Use Rowlock's settings in a block within a transaction."""
-        previous = self.apply(conn)
+        previous = self.use(conn)
         try:
             yield
         except Exception:

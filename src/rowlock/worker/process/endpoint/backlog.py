@@ -5,7 +5,7 @@ Counting jobs takes longer as they grow in number. So a separate check, which st
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -125,7 +125,7 @@ class Backlog:
     def _count_metrics(self, readings: Mapping[str, _Reading]) -> list[Metric]:
         has_counts = {name: int(name in readings) for name in self._counts}
         queues = {queue for name in readings for queue in self._queues.get(name, ())}
-        stopped = defaultdict[str, int](int)
+        stopped = Counter[str]()
         for name, each in readings.items():
             stopped[self._app.databases[name].declared_name] += each.uncompensated
         return [
@@ -141,8 +141,8 @@ class Backlog:
     def _read_check(self, conn: Connection, db: Database) -> _Check:
         alive = sum(each.is_alive for each in workers.list_(conn, db))
         schemas = [each for each in self._app.databases.values() if each.declared_name == db.name and each.tenant]
-        serving = workers.count_by_tenant(conn, db) if schemas else {}
-        tenant_workers = {each.name: serving.get(str(each.tenant), 0) for each in schemas}
+        serving = workers.count_by_tenant(conn, db) if schemas else Counter[str]()
+        tenant_workers = {each.name: serving[str(each.tenant)] for each in schemas}
         return _Check(alive, tenant_workers, self._oldest_transactions[db.name].age_s(conn, db))
 
     def _count(self, name: str) -> dict[str, _Reading]:
