@@ -246,7 +246,7 @@ def test_a_test_clock_a_tenant_schema_and_citus_have_no_bookmarks(
 
 @pytest.fixture
 def workers(monkeypatch: pytest.MonkeyPatch) -> list[DatabaseWorker]:
-    """The workers that the test starts. Their full reads are frequent."""
+    """The workers that the test starts. Their full reads are frequent, and they don't poll faster after a job."""
     started: list[DatabaseWorker] = []
     create = DatabaseWorker.__init__
 
@@ -256,6 +256,7 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> list[DatabaseWorker]:
 
     monkeypatch.setattr(DatabaseWorker, "__init__", note)
     monkeypatch.setattr(bookmarks, "MAX_INTERVAL_S", 0.1)
+    monkeypatch.setattr("rowlock.worker.claim.producer.adaptive_interval", lambda _, longest_s: longest_s)
     return started
 
 
@@ -267,9 +268,9 @@ def succeeds(app: App, id: int) -> bool:
     return wait_until(lambda: app.jobs.get(id).state is State.SUCCEEDED)
 
 
-def enqueue_before_the_bookmark(app: App, ping: Any) -> int:
-    id = ping.using(delay="1d").enqueue().id
-    backdate = schema.job.update().where(schema.job.c.id == id).values(run_at=LONG_AGO)
+def move_before_the_bookmark(app: App, id: int) -> int:
+    run_at = datetime.now(UTC) - timedelta(minutes=5)  # behind the dead entries, so the queue stays slow to read
+    backdate = schema.job.update().where(schema.job.c.id == id).values(run_at=run_at)
     app.databases["default"].run(lambda conn, _: conn.execute(backdate))
     return id
 
@@ -293,8 +294,8 @@ def test_a_worker_uses_bookmarks_and_finds_a_hidden_job(
         with old_transaction(database.url), app.worker_thread():
             pass_jobs(database.url, table=f"{entry.get('schema', 'public')}.rowlock_job")
             wait_until(lambda: succeeds(app, ping.enqueue().id) and has_bookmarks(workers))
-            assert succeeds(app, enqueue_before_the_bookmark(app, ping))
-            assert workers[0].producers[0]._poll_interval_s(float("inf")) <= bookmarks.MAX_INTERVAL_S
+            for later in [ping.using(delay="1d").enqueue() for _ in range(3)]:  # a notification may find the first
+                assert succeeds(app, move_before_the_bookmark(app, later.id))
 
 
 async def test_a_burst_does_not_end_before_a_hidden_job(
@@ -329,7 +330,7 @@ def test_bookmarks_end_after_a_fail_over(own_server: Any, jobs: Any, ping: Any, 
         with closing(App(plain(new.url))) as on_new:
             on_new.include(jobs)
             on_new.migrate()
-            hidden = enqueue_before_the_bookmark(on_new, ping)
+            hidden = move_before_the_bookmark(on_new, ping.enqueue().id)
         jobs.app = None
         router = cleanup.enter_context(Proxy(old.url))
         app = cleanup.enter_context(closing(App(router.url)))
