@@ -93,8 +93,9 @@ def test_a_slow_database_gets_small_transactions_and_long_pauses(simulation: Sim
 
 
 def test_a_sweep_that_is_behind_its_worker_does_not_pause(simulation: Simulation) -> None:  # contract: N3
-    assert simulation.sweep(1, claims=100).swept == ROWS
-    assert simulation.pauses == [0] * 7
+    assert simulation.sweep(0.1, claims=100).swept == ROWS
+    assert simulation.chunks == [100, 200, 400]  # also on SQLite
+    assert simulation.pauses == [0] * 3
 
 
 def test_a_wait_for_a_connection_counts_as_a_pause(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:

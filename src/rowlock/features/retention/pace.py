@@ -65,9 +65,12 @@ class Pace:
     def count_deletion(self, rows: int) -> None:
         """Count deleted rows, and drop the pause if the sweep is behind its worker."""
         self._rows += rows
-        claims = self._count_claims() - self._earlier_claims
-        if rows and self._rows < ROWS_PER_CLAIM * claims:
+        if rows and self.is_behind():
             self._resume_at = monotonic()
+
+    def is_behind(self) -> bool:
+        """Return whether the worker may be producing rows faster than the sweep deletes them."""
+        return self._rows < ROWS_PER_CLAIM * (self._count_claims() - self._earlier_claims)
 
     def pause_s(self) -> float:
         """Return how long the sweep has to pause to keep to its share."""

@@ -201,7 +201,8 @@ class Sweep:
             limits += [BATCH, self._databases[subject.archive.database].dialect.max_sweep_chunk]
         if not subject.has_integer_key:
             limits.append(BATCH)
-        return min(limits)
+        # On SQLite, a sweep takes turns with a busy worker, which can finish over 100 jobs in each turn.
+        return max(min(limits), BATCH) if self._pace.is_behind() else min(limits)
 
     async def _pause(self) -> None:
         if self._paced:
