@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, JobGroup
 from rowlock.errors import ArgumentError, TransactionConflict, UnsupportedDatabase
+from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.store.admin import records
 from rowlock.store.dialects.mysql import server
 from rowlock.store.jobs import insert
@@ -375,7 +376,8 @@ def test_ids_are_correct_despite_concurrent_inserts(app_factory: Any, engine: sa
                     " VALUES ('theirs', 'f', 'null', 1, 1, 'their-nonce')"
                 )
 
-    mine = [NewJob("j", "f", "null", f"k{n}", "default", 1, None, None, 1, 1, None, f"nonce-{n}") for n in range(3)]
+    request = EnqueueRequest(payload="null", fingerprint="f", queue="default", priority=1, max_attempts=1, timeout_ms=1)
+    mine = [NewJob(**request.columns(), job="j", key=f"k{n}", nonce=f"nonce-{n}") for n in range(3)]
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
         sa.event.listen(conn, "before_cursor_execute", between)
         made = db.dialect.enqueue.insert(conn, db, mine)

@@ -777,6 +777,12 @@ def test_a_patched_option_applies_only_during_the_patch(publish: Job[Publish, An
     assert [request.queue for request in host.written] == ["news", "patched", "news"] * 3
 
 
+def test_none_leaves_a_shared_option(publish: Job[Publish, Any], host: Host) -> None:
+    # contract: E1
+    publish.enqueue_many([publish.using(delay=own).prepare(Publish(1)) for own in (2, None, 0)], delay=1)
+    assert [request.delay_ms for request in host.written] == [2_000, 1_000, 0]
+
+
 def test_every_option_reaches_the_record(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1 E4 E6 S2
     when = datetime(2027, 1, 1, 2, tzinfo=timezone(timedelta(hours=2)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import TypeAlias
 
 Duration: TypeAlias = timedelta | float | str
@@ -66,6 +67,7 @@ def from_ms(milliseconds: int) -> timedelta:
     return timedelta(milliseconds=max(0, min(milliseconds, whole_ms(MAX_DELAY))))
 
 
+@lru_cache(maxsize=128)  # dividing timedeltas is slow, and each prepared call converts its job's timeout
 def whole_ms(span: timedelta) -> int:
     """Return a duration in whole milliseconds, rounded up, so that a delay never ends too early."""
     return -(-span // MILLISECOND)

@@ -7,7 +7,6 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from operator import attrgetter
 from typing import Any, TypedDict
 from uuid import UUID
 
@@ -127,13 +126,11 @@ COLUMNS = {
     "headers": "headers",
     "lock_name": "lock",
     "limit_name": "limit",
-    "ordered": "ordered",
 }
-"""The columns of a job's row that hold a field of its request, with that field's name.
+"""The columns of a job's row that hold a field of its request unchanged, with that field's name.
 
 An insert writes them, a debounced call replaces them, and a rerun copies them.
 """
-_column_values = attrgetter(*COLUMNS.values())
 
 
 class EnqueueRequest(msgspec.Struct, gc=False, kw_only=True):
@@ -168,17 +165,16 @@ class EnqueueRequest(msgspec.Struct, gc=False, kw_only=True):
     """Whether the job starts only after the older ordered jobs with its lock have ended."""
 
     def columns(self) -> dict[str, Any]:
-        """Return the values of the `COLUMNS`."""
-        values = dict(zip(COLUMNS, _column_values(self), strict=True))
+        """Return the values of the `COLUMNS`, and of `ordered`."""
+        values = {column: getattr(self, field) for column, field in COLUMNS.items()}
         values["ordered"] = 1 if self.ordered else None
         return values
 
     @classmethod
     def from_columns(cls, row: Mapping[str, Any]) -> EnqueueRequest:
-        """Return a request that is due now, with the key and the `COLUMNS` of a job's row."""
+        """Return a request that is due now, with the key, the order and the `COLUMNS` of a job's row."""
         fields = {field: row[column] for column, field in COLUMNS.items()}
-        fields["ordered"] = bool(row["ordered"])
-        return cls(key=row["key"], **fields)
+        return cls(key=row["key"], ordered=bool(row["ordered"]), **fields)
 
     def expires_at(self, enqueued_at: datetime) -> datetime | None:
         """Return when the job expires if it is enqueued at this time, or None for never."""

@@ -455,7 +455,7 @@ class CallBuilder:
             expires=None if job.expires is None else whole_ms(job.expires),
             ordered=job.ordered,
         )
-        self._resolved = msgspec.structs.replace(defaults, **options.fields)
+        self._resolved = msgspec.structs.replace(defaults, **options.fields) if options.fields else defaults
 
     def build(self, args: Sequence[Any], kwargs: Mapping[str, Any], index: int = -1) -> Call:
         """Encode one call's arguments. For errors, `index` is its position in `enqueue_many`, or -1 outside of that."""

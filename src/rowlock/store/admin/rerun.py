@@ -25,7 +25,7 @@ from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.jobs.transitions import RERUN
 from rowlock.store.types import as_str, uncached
 
-_READ = ("id", "job", "key", *COLUMNS)
+_READ = ("id", "job", "key", "ordered", *COLUMNS)
 _STRINGS = [name for name in _READ if isinstance(schema.job.c[name].type, String)]
 _OTHERS = [name for name in _READ if name not in _STRINGS]
 

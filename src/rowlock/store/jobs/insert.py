@@ -10,6 +10,7 @@ import secrets
 import time
 from collections.abc import Collection, Sequence
 from datetime import datetime
+from operator import attrgetter
 
 import msgspec
 from sqlalchemy.engine import Connection
@@ -17,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseBusy
 from rowlock.model.batched import batched
-from rowlock.model.enqueue_options import NO_ID, Enqueued, EnqueueRequest
+from rowlock.model.enqueue_options import COLUMNS, NO_ID, Enqueued, EnqueueRequest
 from rowlock.model.job_options import InsertPolicy
 from rowlock.model.settlement import State
 from rowlock.store.jobs.freed_keys import cancelled_by, freed, uncommitted_keys
@@ -30,6 +31,8 @@ CHUNK_CHARACTERS = 1 << 20
 """Max characters of payload in one INSERT of several rows: servers bound the length of a statement."""
 DEBOUNCED_WAIT_MS = 100
 """The lock timeout of an INSERT in a savepoint if it has a debounced key, which must not wait for others."""
+_copied_values = attrgetter(*(COLUMNS[name] for name in NewJob.__struct_fields__[: len(COLUMNS)]))
+"""Returns a request's values for the first fields of `NewJob`."""
 
 
 class Insertion:
@@ -47,6 +50,7 @@ class Insertion:
         self._prefix = secrets.token_hex(12)
         self._rows = [
             NewJob(
+                *_copied_values(each),
                 job=job.name,
                 key=each.key,
                 run_at=each.run_at,
@@ -54,7 +58,7 @@ class Insertion:
                 nonce=f"{self._prefix}{number:08x}",
                 exact=exact,
                 batch_id=None if each.batch is None else each.batch.id,
-                **each.columns(),
+                ordered=1 if each.ordered else None,
             )
             for number, each in enumerate(requests)
         ]

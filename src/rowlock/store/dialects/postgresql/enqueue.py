@@ -17,6 +17,7 @@ from rowlock.store.dialects.postgresql.key_locks import NEEDS_SAVEPOINT, KeyLock
 from rowlock.store.dialects.postgresql.notifications import channel_of
 from rowlock.store.driver import direct
 from rowlock.store.types import (
+    EXTRA_COLUMNS,
     DialectContext,
     Found,
     Inserted,
@@ -51,7 +52,8 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         else:
             arrays = sql.arrays_of(rows)
             params = asdict(rows[0]) | arrays | db.now_params()
-            statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.has_extras for row in rows))
+            has_extras = any(params[name] is not None for name in EXTRA_COLUMNS)
+            statement = sql.insert_many(now, tuple(arrays), rows[0].exact, has_extras)
         due = {row.queue for row in rows if row.exact or not (row.run_at or row.delay_ms)}
         with self._to_notify(conn, db, due) as queues:
             if queues:
