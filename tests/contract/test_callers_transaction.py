@@ -339,8 +339,11 @@ def test_a_generator_in_a_thread_pool_can_call_helpers_that_end_their_blocks(sho
 
 
 @pytest.mark.databases("sqlite", "mariadb", "mysql", reason="E2: on PostgreSQL, an error fails the whole transaction")
-def test_an_enqueue_that_the_database_refuses_halfway_leaves_no_job(app: App, ping: Any, engine: sa.Engine) -> None:
+def test_an_enqueue_that_the_database_refuses_halfway_leaves_no_job(
+    app: App, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: E2
+    monkeypatch.setattr("rowlock.store.jobs.insert.CHUNK", 1)
     calls = [ping.using(timeout=seconds).prepare() for seconds in (1, 2)]  # two statements
     with engine.connect() as conn:
 

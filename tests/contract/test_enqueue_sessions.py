@@ -333,8 +333,9 @@ def test_nobody_sees_a_part_of_an_enqueue_in_autocommit_mode(
     dialect, seen = type(app.databases["default"].dialect.enqueue), list[int]()
     real = dialect.insert
     monkeypatch.setattr(dialect, "insert", insert_and_count)
+    monkeypatch.setattr(insert, "CHUNK", 1)
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
-        app.enqueue_many([send.using(timeout=seconds).prepare(Text()) for seconds in (1, 2)], connection=conn)
+        app.enqueue_many([send.prepare(Text()), send.prepare(Text())], connection=conn)
         app.enqueue_many([send.prepare(Text()), once.prepare()], connection=conn)
         once.using(conn, key="k").enqueue()  # it looks for a duplicate again after its insert
 

@@ -233,7 +233,9 @@ def test_the_option_needs_a_lock() -> None:  # contract: F7
 
 
 @pytest.mark.sql
-def test_enqueue_many_keeps_the_order_of_its_calls(e: Events) -> None:  # contract: F7
+def test_enqueue_many_keeps_the_order_of_its_calls(e: Events, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: F7
+    monkeypatch.setattr("rowlock.store.jobs.insert.CHUNK", 2)
     calls = [e.ordered.using(priority=20 - n, timeout=n).prepare(str(n)) for n in range(8, 12)]
     others = [e.another.using(key=lock, delay="1d").prepare("later", lock=lock) for lock in "bc"]
     e.t.app.enqueue_many([*calls, *others, e.locked.using(key="k", delay="1d").prepare("later")])
