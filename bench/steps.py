@@ -30,7 +30,7 @@ from rowlock.store import schema
 
 TIMEOUT_S = 600
 IDLE_S = 10
-"""The time for which an idle worker is measured. It covers two scans for cancelled parents."""
+"""The time for which an idle worker is measured. It covers two scans of the open batches."""
 WAKE_UPS = 10
 """How many single signals a round times."""
 

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Context, Dead, Retry, Signal
+from rowlock import App, Context, Dead, JobGroup, Retry, Signal
 from rowlock.features.batches import finalizer
 from rowlock.features.batches.sql import EndedPage
 from rowlock.features.debounce import sql as debounce
 from rowlock.features.debounce.debouncer import Debouncer
 from rowlock.features.follow_ups import sql
 from rowlock.features.order import sql as order
-from rowlock.features.steps import waker, waking
+from rowlock.features.steps import cancelling, waker, waking
+from rowlock.store.jobs import transitions
+from rowlock.testing import TestApp
 from support.all_or_nothing import refusing
 from support.databases import Database
 from support.races import Blocker
@@ -111,12 +114,60 @@ def test_a_locked_parent_keeps_its_follow_up_and_holds_up_no_other(
     shop.t.drain()
     shop.t.jobs.cancel(ids=ids)
     with Blocker(database) as other:
-        other.lock_row("rowlock_job", id=ids[0])
+        other.lock_row("rowlock_job", id=ids[1])
         shop.t.drain()
     assert cancelled(shop) == 3
 
     shop.t.drain()
     assert cancelled(shop) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="U11: SQLite has no row locks")
+def test_an_uncommitted_cancel_of_a_child_holds_up_no_other_parent(
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine
+) -> None:  # contract: U11
+    settings = {"database": {"default": {"url": database.url}}, "job": {"lock_wait_ms": 100}}
+    with TestApp(app_factory(JobGroup(), settings=settings), engine=engine) as t:
+        shop = Shop(t, engine)
+
+        @shop.job()
+        def parent(ctx: Context) -> None:
+            ctx.child("day", shop.day.using(delay="9d").prepare(1))
+
+        ids = [parent.enqueue().id for _ in range(3)]
+        t.drain()
+        child = ids[-1] + 2
+        shop.execute(f"UPDATE rowlock_job SET state = 'running', lease_expires_at = {FOREVER} WHERE id = {child}")
+        t.jobs.cancel(ids=ids)
+        with Blocker(database) as other:
+            other.execute(f"INSERT INTO rowlock_cancel (job_id, asked_at) VALUES ({child}, {FOREVER})")
+            t.drain()
+        assert (cancelled(shop), shop.count("rowlock_cancel")) == (5, 0)
+
+        t.drain()
+        assert shop.count("rowlock_cancel") == 1
+
+
+@plays_operator
+def test_a_cancel_overtakes_the_rest_of_a_bulk_cancel(shop: Shop, flow: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U11
+    single, *bulk = (flow.enqueue(0).id for _ in range(4))
+    shop.t.drain()
+    cancel_children = cancelling.cancel_children
+    handled: list[int] = []
+
+    def with_a_later_cancel(conn: sa.Connection, db: Any, parent: cancelling.Parent, after: int) -> Any:
+        handled.append(parent.id)
+        with db.transaction(conn):
+            transitions.CANCEL.apply(conn, db, [single])
+        return cancel_children(conn, db, parent, after)
+
+    monkeypatch.setattr(sql, "PAGE", 1)
+    monkeypatch.setattr(cancelling, "cancel_children", with_a_later_cancel)
+    shop.t.jobs.cancel(ids=bulk)
+    shop.t.drain()
+    assert (handled.index(single), cancelled(shop)) == (1, 8)
 
 
 @pytest.mark.parametrize("end", ["purge", "cancel", "expiry", "crash"])

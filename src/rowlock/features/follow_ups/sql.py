@@ -28,10 +28,10 @@ def any_follow_up(db: SqlContext) -> str:
     return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_follow_up ORDER BY id LIMIT 1"
 
 
-def next_page(conn: Connection, _db: SqlContext, after: int) -> list[FollowUp]:
-    """Return the oldest follow-ups above the id `after`."""
-    statement = f"SELECT id, job_id FROM rowlock_follow_up WHERE id > :after ORDER BY id LIMIT {PAGE}"
-    return [FollowUp(row.id, row.job_id) for row in fetch(conn, text(statement), {"after": after})]
+def next_page(conn: Connection, _db: SqlContext, before: int) -> list[FollowUp]:
+    """Return the newest follow-ups below the id `before`."""
+    statement = f"SELECT id, job_id FROM rowlock_follow_up WHERE id < :before ORDER BY id DESC LIMIT {PAGE}"
+    return [FollowUp(row.id, row.job_id) for row in fetch(conn, text(statement), {"before": before})]
 
 
 def delete(conn: Connection, db: SqlContext, ids: Sequence[int]) -> int:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from sqlalchemy.exc import DBAPIError
+
 from rowlock.features.steps import cancelling, sql, waking
 from rowlock.model.batched import batched
 from rowlock.store.lease_clock import monotonic
@@ -45,17 +47,27 @@ class Waker(Service):
             self._may_have_ended.add(record.id)
 
     async def follow_up(self, query: Query, job_ids: Sequence[int]) -> set[int]:
-        """Cancel the children of those of these jobs that are cancelled. Return the jobs that were locked."""
+        """Cancel the children of those of these jobs that are cancelled. Return those that met a lock."""
         if self._has_many_signals:
             self._may_have_ended.update(job_ids)
         locked: set[int] = set()
         for parent in await query(self.db.aread(cancelling.cancelled_parents, job_ids)):
-            page = cancelling.CancelledPage(0, is_done=False)
-            while page.after is not None:
-                page = await query(self.db.arun(cancelling.cancel_children, parent, page.after))
-            if not page.is_done:
+            if not await self._cancel_children(query, parent):
                 locked.add(parent.id)
         return locked
+
+    async def _cancel_children(self, query: Query, parent: cancelling.Parent) -> bool:
+        """Cancel one batch of children. Return False if that must be tried again."""
+        dialect = self.db.dialect
+        page = cancelling.CancelledPage(0, is_done=False)
+        try:
+            while page.after is not None:
+                page = await query(self.db.arun(cancelling.cancel_children, parent, page.after))
+        except DBAPIError as error:
+            if dialect.has_server and dialect.errors.is_lock_timeout(error):
+                return False  # an open transaction is cancelling a child, too, and must not stop the other parents
+            raise
+        return page.is_done
 
     def probe(self) -> Probe:
         """Return the queries for new signals, and for seen signals if their scan is due."""
