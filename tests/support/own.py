@@ -115,11 +115,13 @@ class OwnServer:
     def pause(self) -> None:
         """SIGSTOP: connections stay open and nothing answers, until `resume`."""
         for pid in self._pids():
-            os.kill(pid, signal.SIGSTOP)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)
 
     def resume(self) -> None:
         for pid in self._pids():
-            os.kill(pid, signal.SIGCONT)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
 
     @property
     def url(self) -> URL:
