@@ -106,7 +106,7 @@ def queue(table: JobTable, few_entries: int, monkeypatch: pytest.MonkeyPatch) ->
         yield made
 
 
-@pytest.mark.sql
+@pytest.mark.core  # the counter and the plans depend on the server's version
 def test_claims_and_polls_skip_the_dead_entries(table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: C10, S5
     queue = Queue(table, monkeypatch)
@@ -120,6 +120,21 @@ def test_claims_and_polls_skip_the_dead_entries(table: JobTable, monkeypatch: py
         assert queue.entries_read(queue.leases.settle_and_claim, 4, Skip(), ()) < 100
         assert queue.entries_read(queue.leases.claim, 4, Skip(limited=True)) < 100
     assert set(table.states(ids)) == {"running"}
+
+
+def test_a_queue_that_falls_idle_after_one_slow_read_gets_its_bookmark(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: C10
+    restarted = Queue(queue.table, monkeypatch)
+    assert restarted.leases.probe(queue.table.db) is not None
+    restarted.add()
+    restarted.claim()
+    assert not restarted.is_due()
+    assert restarted.leases.probe(queue.table.db) is None  # the shared poll would never make the second read
+    restarted.seconds += 10
+    assert not restarted.is_due()
+    assert restarted.leases.bookmarks.current
 
 
 def test_a_bookmark_passes_dead_entries_with_the_same_run_at_and_an_unknown_job(queue: Queue) -> None:
@@ -224,6 +239,7 @@ def test_a_healthy_server_has_no_bookmarks(own_database: Database, monkeypatch: 
             assert queue.work(100) == [100]
         queue.work(100)
         assert queue.work(100) == []
+        assert queue.leases.probe(table.db) is not None
         assert queue.full_reads_in(20) == 2
         table.db.round_trip.seconds = 1.0
         assert queue.full_reads_in(30) == 1

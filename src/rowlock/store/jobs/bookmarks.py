@@ -57,6 +57,11 @@ class Bookmarks:
         """The jobs claimed since then, by priority. No query can list the priorities that have only dead entries."""
         self._next_read_at = -inf
 
+    @property
+    def is_front_slow(self) -> bool:
+        """Whether the last full read found many dead entries. The queue then has bookmarks, or may get them next."""
+        return bool(self._slow_priorities)
+
     def note_claimed(self, db: SqlContext, records: Sequence[Claimed]) -> None:
         """Include the priorities of these jobs in the next full read."""
         if are_supported(db):
@@ -64,7 +69,7 @@ class Bookmarks:
 
     def apply(self, conn: Connection, db: SqlContext, source: Source) -> Source:
         """Return the source to poll or claim with. This sends a statement only when a full read is due."""
-        if (self._claims or self._slow_priorities) and monotonic() >= self._next_read_at:
+        if (self._claims or self.is_front_slow) and monotonic() >= self._next_read_at:
             self._refresh(conn, db, source)
         return replace(source, bookmarks=self.current) if self.current else source
 

@@ -53,9 +53,9 @@ class JobLeases:
     def probe(self, db: SqlContext) -> Probe | None:
         """Return the queries for the time at which a job is due, or a wait list opens.
 
-        They read from the front. So a queue with bookmarks has none, and polls for itself.
+        They read from the front. While that is slow, the queue has none, and polls for itself with bookmarks.
         """
-        if self.bookmarks.current:
+        if self.bookmarks.is_front_slow:
             return None
         return Probe((*db.dialect.next_run_at(db), limited.NEXT_WAIT_LIST), {"queue": self.source.queue})
 
