@@ -67,7 +67,7 @@ class Bookmarks:
         if are_supported(db):
             self._claims.update(record.priority for record in records if not record.limited)
 
-    def apply(self, conn: Connection, db: SqlContext, source: Source) -> Source:
+    def added_to(self, conn: Connection, db: SqlContext, source: Source) -> Source:
         """Return the source to poll or claim with. This sends a statement only when a full read is due."""
         if (self._claims or self.is_front_slow) and monotonic() >= self._next_read_at:
             self._refresh(conn, db, source)

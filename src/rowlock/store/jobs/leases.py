@@ -61,7 +61,7 @@ class JobLeases:
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether any record is due."""
-        seen = peek(conn, db, self.bookmarks.apply(conn, db, self.source))
+        seen = peek(conn, db, self.bookmarks.added_to(conn, db, self.source))
         if seen.limited or not db.polls_wait_lists(self.source.queue):
             return seen
         parked = limited.peek(conn, db, self.source)
@@ -80,14 +80,14 @@ class JobLeases:
         self, conn: Connection, db: SqlContext, limit: int, skip: Skip, successes: Sequence[Settlement]
     ) -> ClaimResult:
         """Claim jobs that have no lock or limit, and settle `successes` in the same commit."""
-        source = self.bookmarks.apply(conn, db, replace(self.source, ticket=skip.ticket))
+        source = self.bookmarks.added_to(conn, db, replace(self.source, ticket=skip.ticket))
         result = settle_and_claim(conn, db, source, limit, skip.suspects, successes)
         self.bookmarks.note_claimed(db, result.claimed)
         return result
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         ticket = skip.ticket or ClaimTicket()
-        source = self.bookmarks.apply(conn, db, replace(self.source, ticket=ticket))
+        source = self.bookmarks.added_to(conn, db, replace(self.source, ticket=ticket))
         if not skip.limited:
             return claim(conn, db, source, limit, skip.suspects)
         db.resume_wait_list_polls(self.source.queue)
