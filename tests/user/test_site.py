@@ -89,6 +89,11 @@ def test_a_signature_has_one_parameter_on_a_line() -> None:
     assert "point_of_no_return() -> None\n" in text
 
 
+def test_an_overloaded_method_names_its_options() -> None:
+    text = (SITE / "reference/api/jobs.md").read_text(encoding="utf-8")
+    assert "**options: Unpack[JobOptions],\n) -> Job[" in text
+
+
 def test_a_hit_shows_the_words_and_leads_to_its_section(visitor: Reader) -> None:
     visitor.open("guides/write-jobs/steps/")
     first = visitor.search("memory leaks")[0]

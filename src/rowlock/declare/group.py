@@ -139,7 +139,9 @@ class JobDecorators:
     ) -> Job[P, Callable[P, R]]: ...
     @overload
     def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> JobDecorator: ...
-    def job(self, function: Any = None, /, **options: Any) -> Any:
+    def job(
+        self, function: Callable[..., Any] | None = None, /, **options: Unpack[JobOptions]
+    ) -> Job[..., Any] | JobDecorator:
         """Declare a function as a job: `@app.job`, or `@app.job(max_attempts=5, timeout="30s")`.
 
         Args:
@@ -174,7 +176,9 @@ class JobDecorators:
     def declare(self, name: str, *, signature: Callable[P, Any], **options: Unpack[DeclareOptions]) -> Job[P, None]: ...
     @overload
     def declare(self, name: str, *, signature: None = None, **options: Unpack[DeclareOptions]) -> Job[[], None]: ...
-    def declare(self, name: str, *, signature: Any = None, **options: Any) -> Job[Any, Any]:
+    def declare(
+        self, name: str, *, signature: Callable[..., Any] | None = None, **options: Unpack[DeclareOptions]
+    ) -> Job[..., None]:
         """Declare a job that this program only enqueues, because its handler lives in another program.
 
         Args:
@@ -205,7 +209,7 @@ class JobDecorators:
     def subscribe(
         self, table: QueueTable, *, batch_size: None = None, **options: Unpack[SubscribeOptions]
     ) -> Subscriber: ...
-    def subscribe(self, table: QueueTable, **options: Any) -> Any:
+    def subscribe(self, table: QueueTable, **options: Any) -> Subscriber | BatchSubscriber:
         """Let a function consume a queue table of yours: `@app.subscribe(table, workers=4)`.
 
         The function takes a row, a Context, or both, and returns None or an outcome.

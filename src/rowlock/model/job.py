@@ -269,7 +269,7 @@ class ConfiguredJob(Generic[P, H]):
         self: Any,
         items: Iterable[Any],
         *,
-        connection: Any = None,
+        connection: SyncConnection | None = None,
         detached: bool = False,
         **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]:
@@ -312,7 +312,7 @@ class ConfiguredJob(Generic[P, H]):
         self: Any,
         items: Iterable[Any],
         *,
-        connection: Any = None,
+        connection: AnyAsyncConnection | None = None,
         detached: bool = False,
         **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]:
