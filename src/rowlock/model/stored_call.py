@@ -1,7 +1,7 @@
 """The format of a call that is stored now and enqueued later: by a batch, a debounce, a saga or a schedule.
 
 Releases read each other's rows, so the JSON names here never change, and a new field needs a default. To rename an
-attribute, keep its JSON name with `msgspec.field(name=…)`. Unknown fields are ignored.
+attribute, keep its JSON name with `msgspec.field(name=…)`. Decoding ignores unknown fields.
 """
 
 from __future__ import annotations

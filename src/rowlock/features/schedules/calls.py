@@ -45,12 +45,15 @@ def encode_call(call: Call) -> str:
 def restore_call(job: Job[Any, Any], signature: str, text: str) -> Call:
     """Return a stored call, converted from the fingerprint `signature`. Raises whatever `accepts` functions raise."""
     stored = StoredCall.decode(text)
+    fields = stored.options.fields()
+    # Otherwise every run would lack the option, for example after a rollback. The schedule waits for a newer worker.
+    if json.loads(text)["options"].keys() - fields.keys():
+        raise ValueError("the call has an unknown option")
     payload = stored.payload
     if without_marks(signature) != job._definition.parameters.fingerprint:
         payload = job._definition.parameters.encode(job._definition.decode(signature, payload))
     if stored.options.timeout_ms is not None:  # raises if the job no longer allows such a long timeout
         job.using(timeout=timedelta(milliseconds=stored.options.timeout_ms))
-    fields = stored.options.fields()
     call = CallBuilder(job, CallOptions(fields=fields)).from_payload(payload, json.loads(payload))
     if fields:
         check_stored(stored, call._request)
