@@ -225,6 +225,7 @@ def test_every_option_has_a_sample() -> None:
 
 
 @pytest.mark.sql
+@pytest.mark.main("sqlite")
 @pytest.mark.parametrize("way", WAYS.values(), ids=list(WAYS))
 def test_every_option_reaches_the_row(app_factory: Callable[..., App], engine: sa.Engine, cli: Cli, way: Way) -> None:
     shop = Shop(app_factory(), cli)
