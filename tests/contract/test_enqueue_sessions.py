@@ -383,4 +383,4 @@ def test_ids_are_correct_despite_concurrent_inserts(app_factory: Any, engine: sa
         sa.event.listen(conn, "before_cursor_execute", between)
         made = db.dialect.enqueue.insert(conn, db, mine)
     foreign.dispose()
-    assert [row.nonce for row in made] == [row.nonce for row in mine]
+    assert list(made) == [row.nonce for row in mine]

@@ -442,9 +442,10 @@ class CallBuilder:
     def __init__(self, job: Job[Any, Any], options: CallOptions) -> None:
         self._job = job
         self._options = options
-        self._payload_max = job._definition.app().settings.job.payload_max
-        self._parameters = job._definition.parameters
-        self._has_templates = job._definition.lock_template is not None or job.limit is not None
+        definition = job._definition
+        self._payload_max = definition.app().settings.job.payload_max
+        self._parameters = definition.parameters
+        self._has_templates = definition.lock_template is not None or job.limit is not None
         defaults = EnqueueRequest(
             payload="",
             fingerprint="",

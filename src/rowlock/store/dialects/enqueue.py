@@ -17,7 +17,6 @@ from rowlock.store.types import (
     HOLDS_KEY,
     DialectContext,
     Found,
-    Inserted,
     NewJob,
 )
 
@@ -26,13 +25,13 @@ class EnqueueHooks(ABC):
     """The hooks for enqueueing."""
 
     @abstractmethod
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
-        """Insert job rows, except those whose key is taken. Return the new ones, each with its nonce."""
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> dict[str, int]:
+        """Insert job rows, except those whose key is taken. Return the ids of the new ones, by nonce."""
 
     checks_database: ClassVar[bool] = False
     """Whether `insert_if_at` is implemented."""
 
-    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> list[Inserted]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> dict[str, int]:
         """Insert a row only if the session has this `tables_id`.
 
         The transaction stays usable either way, unless those tables are gone, or the session has lost its rights.

@@ -129,7 +129,7 @@ class Insertion:
 
     def join_if_at(self, conn: Connection, tables_id: object) -> bool:
         """Write the only job, a plain one, if the caller's session still has this `tables_id`. Return if it did."""
-        self._ids |= dict(self._db.dialect.enqueue.insert_if_at(conn, self._db, self._rows[0], tables_id))
+        self._ids |= self._db.dialect.enqueue.insert_if_at(conn, self._db, self._rows[0], tables_id)
         return bool(self._ids)
 
     def insert_under_key_lock(self, own: Connection, conn: Connection) -> DBAPIError | None:
@@ -256,7 +256,7 @@ class Insertion:
             now = database_now(conn, self._db)
             rows = [self._with_expiry(row, now) for row in rows]
         for chunk in _chunks(rows):
-            self._ids |= dict(self._db.dialect.enqueue.insert(conn, self._db, chunk))
+            self._ids |= self._db.dialect.enqueue.insert(conn, self._db, chunk)
 
     def _with_expiry(self, row: NewJob, now: datetime) -> NewJob:
         """Return the row with `expires_at`. For a schedule's run, expiry counts from its scheduled time."""

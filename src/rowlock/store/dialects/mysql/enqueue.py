@@ -20,7 +20,7 @@ from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
 from rowlock.store.driver import direct
 from rowlock.store.driver.interrupts import interrupt_in
-from rowlock.store.types import DialectContext, Found, Inserted, KeyedJob, NewJob
+from rowlock.store.types import DialectContext, Found, KeyedJob, NewJob
 
 MAX_VALUES = 500
 """Max values per IN list. MariaDB turns a longer list into a join, which may scan and lock the whole table."""
@@ -47,7 +47,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
 
     def insert(
         self, conn: Connection, db: DialectContext, rows: Sequence[NewJob], database: object = None
-    ) -> list[Inserted]:
+    ) -> dict[str, int]:
         statement, params = self._insert(conn, db, rows, database)
         count = len(rows)
         if sql.may_be_long(params, count) and sql.size_of(statement, params, count) > server.longest_statement(conn):
@@ -55,22 +55,22 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 self._refuse_long(conn, db, row)
             if count > 1:
                 half = count // 2
-                return self.insert(conn, db, rows[:half]) + self.insert(conn, db, rows[half:])
+                return self.insert(conn, db, rows[:half]) | self.insert(conn, db, rows[half:])
         try:
             result = direct.execute(conn, statement + self.returning, params | db.now_params())
         except DBAPIError as error:
             # Use a plain INSERT. IGNORE would hide other errors, and ON DUPLICATE KEY would lock the existing job.
             if server.code(error) == server.DUPLICATE:
-                return []
+                return {}
             raise
         if self.returning:
-            return [Inserted(nonce, id_) for nonce, id_ in result.rows]
+            return dict(result.rows)
         if len(rows) == 1:
-            return [Inserted(rows[0].nonce, result.lastrowid)]
+            return {rows[0].nonce: result.lastrowid}
         own = "FROM rowlock_job WHERE id >= %s AND nonce >= %s AND nonce <= %s ORDER BY id LIMIT %s"
         bounds = result.lastrowid, min(row.nonce for row in rows), max(row.nonce for row in rows), len(rows)
         with deleting_on_error(conn, self.dialect.errors, own, bounds):
-            return [Inserted(nonce, id_) for nonce, id_ in conn.exec_driver_sql(f"SELECT nonce, id {own}", bounds)]
+            return {row.nonce: row.id for row in conn.exec_driver_sql(f"SELECT nonce, id {own}", bounds)}
 
     def keeps_snapshot(self, conn: Connection) -> bool:  # under SERIALIZABLE, every read is a locking read
         return conn.get_isolation_level() == "REPEATABLE READ" and not self.is_autocommit(conn)
@@ -87,12 +87,12 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             return True
         return False
 
-    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> list[Inserted]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: object) -> dict[str, int]:
         try:
             return self.insert(conn, db, [row], None if db.schema else tables_id)
         except DBAPIError as error:
             if server.code(error) in server.OTHER_DATABASE:
-                return []
+                return {}
             raise
 
     def _insert(

@@ -20,7 +20,6 @@ from rowlock.store.types import (
     EXTRA_COLUMNS,
     DialectContext,
     Found,
-    Inserted,
     KeyedJob,
     NewJob,
     cached_text,
@@ -34,7 +33,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     forward_timeout: ClassVar[str | None] = None
     """A statement that sends the transaction's lock timeout to the server with the rows, if that is another one."""
 
-    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: Any) -> list[Inserted]:
+    def insert_if_at(self, conn: Connection, db: DialectContext, row: NewJob, tables_id: Any) -> dict[str, int]:
         oid, schema = tables_id
         # Name the schema. If the session has left it, a bare name would abort the caller's transaction.
         table = "rowlock_job" if db.schema else schema.replace(":", r"\:") + ".rowlock_job"
@@ -42,7 +41,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
 
     def insert(
         self, conn: Connection, db: DialectContext, rows: Sequence[NewJob], table: str | None = None, **check: object
-    ) -> list[Inserted]:
+    ) -> dict[str, int]:
         # Use the statement's start time for all rows. The caller's transaction may have started long ago.
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:
@@ -62,7 +61,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
             else:
                 made = direct.fetch(conn, cached_text(statement, "nonce", "id"), params)
             db.notify_throttle.inserted([row.id for row in made])
-        return [Inserted(row.nonce, row.id) for row in made]
+        return {row.nonce: row.id for row in made}
 
     def notify(self, conn: Connection, db: DialectContext, queue: str) -> None:
         if conn.dialect.name != "postgresql":  # a unit test may insert on any connection

@@ -17,7 +17,6 @@ from rowlock.store.types import (
     HOLDS_KEY,
     DialectContext,
     Found,
-    Inserted,
     KeyedJob,
     NewJob,
     extra_values,
@@ -34,7 +33,7 @@ def _due(row: NewJob, now: datetime, now_text: str) -> str:
 class SQLiteEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for SQLite."""
 
-    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[NewJob]) -> dict[str, int]:
         now = db.clock.host_now()
         at = to_text(now)
         extras = any(row.has_extras for row in rows)
@@ -59,14 +58,14 @@ class SQLiteEnqueue(DialectPart, EnqueueHooks):
         ]
         statement = sql.insert(one=len(rows) == 1, extras=extras)
         if len(rows) == 1:
-            return [Inserted(made.nonce, made.id) for made in direct.execute(conn, statement, params[0]).rows]
+            return {made.nonce: made.id for made in direct.execute(conn, statement, params[0]).rows}
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
         # Check the nonces, because another process may write before the first of these rows.
         own = "FROM rowlock_job WHERE id > ? AND nonce BETWEEN ? AND ?"
         bounds = before, min(row.nonce for row in rows), max(row.nonce for row in rows)
         with deleting_on_error(conn, self.dialect.errors, own, bounds):  # each row is a statement of its own
             conn.exec_driver_sql(statement, params)
-            return [Inserted(row.nonce, row.id) for row in conn.exec_driver_sql(f"SELECT nonce, id {own}", bounds)]
+            return {row.nonce: row.id for row in conn.exec_driver_sql(f"SELECT nonce, id {own}", bounds)}
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         found: Found = []
