@@ -173,7 +173,7 @@ def test_no_row_is_left_at_the_edge_of_a_page_or_a_batch(case: TestApp, monkeypa
     # contract: N3
     monkeypatch.setattr(sweep, "find_due", partial(sql.find_due, limit=4))
     monkeypatch.setattr(sweep, "MIN_CHUNK", 3)
-    monkeypatch.setattr(sweep, "next_chunk", lambda *_: 3)
+    monkeypatch.setattr(sweep.Pace, "next_chunk", lambda *_: 3)
     for days in (8, 9, 9, 9, 9, 9, 9, 10, 8, 8):
         add(case, "succeeded", age=days * DAY, ended=DAY)
     keep = add(case, "succeeded", age=9 * DAY, ended=timedelta(0))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Archive, Lifecycle, Retention
-from rowlock.features.retention import pace, sweep, sweep_lease, sweeper
+from rowlock.features.retention import pace, sql, sweep, sweep_lease, sweeper
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.metrics import Tally
@@ -36,7 +37,7 @@ class Simulation:
         insert(engine, self.table, [{"id": n + 1, "created_at": datetime(2020, 1, 1, tzinfo=UTC)} for n in range(ROWS)])
         for module in (pace, sweep, sweeper):
             monkeypatch.setattr(module, "monotonic", lambda: self.now)
-        monkeypatch.setattr(pace, "asyncio", SimpleNamespace(sleep=self._sleep))
+        monkeypatch.setattr(pace, "asyncio", SimpleNamespace(sleep=self.pause))
 
     def _create(self, engine: sa.Engine, name: str) -> sa.Table:
         created_at = sa.Column("created_at", sa.DateTime(timezone=True))
@@ -44,7 +45,7 @@ class Simulation:
         table.create(engine)
         return table
 
-    async def _sleep(self, seconds: float) -> None:
+    async def pause(self, seconds: float) -> None:
         self.pauses.append(max(0, seconds))
         self.now += self.pauses[-1]
 
@@ -80,37 +81,67 @@ def simulation(app_factory: Callable[..., App], engine: sa.Engine, monkeypatch: 
 
 @pytest.mark.sql
 @pytest.mark.parametrize("how", ["remove", "move"])
-def test_a_fast_database_has_no_ceiling(simulation: Simulation, dialect: str, how: str) -> None:  # contract: N3
-    assert simulation.sweep(0.0001, how=how).swept == ROWS
-    assert simulation.chunks == ([100] * 7 if dialect == "sqlite" else [100, 200, 400])
-    assert simulation.pauses == pytest.approx([0.0003] * len(simulation.chunks))
-
-
-def test_a_slow_database_gets_small_transactions_and_long_pauses(simulation: Simulation) -> None:  # contract: N3
-    assert simulation.sweep(1, claims=10).swept == ROWS
+def test_a_light_load_meets_small_transactions_without_a_ceiling(simulation: Simulation, how: str) -> None:
+    # contract: N3
+    assert simulation.sweep(0.0001, claims=1, how=how).swept == ROWS
     assert simulation.chunks == [100] * 7
-    assert simulation.pauses == [3] * 7
+    assert simulation.pauses == pytest.approx([0.0007] * 7)
+
+
+@pytest.mark.parametrize(("transaction_s", "pause_s"), [(0.03, 0.06), (1, 1)])
+def test_a_slow_database_is_swept_for_up_to_half_of_the_time(
+    simulation: Simulation, transaction_s: float, pause_s: float
+) -> None:
+    # contract: N3
+    assert simulation.sweep(transaction_s, claims=10).swept == ROWS
+    assert simulation.chunks == [100] * 7
+    assert simulation.pauses == pytest.approx([pause_s] * 7)
 
 
 def test_a_sweep_that_is_behind_its_worker_does_not_pause(simulation: Simulation) -> None:  # contract: N3
     assert simulation.sweep(0.1, claims=100).swept == ROWS
-    assert simulation.chunks == [100, 200, 400]  # also on SQLite
+    assert simulation.chunks == [100, 200, 400]
     assert simulation.pauses == [0] * 3
 
 
-def test_a_wait_for_a_connection_counts_as_a_pause(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.sql
+def test_an_idle_worker_keeps_up_with_the_jobs_of_others(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: N3
+    @simulation.app.job(name="note", max_attempts=1, timeout=30)
+    def note(n: int) -> None: ...
+
+    async def enqueue_in_first_pause(seconds: float) -> None:
+        if not simulation.pauses:
+            await asyncio.to_thread(note.enqueue_many, range(250))
+        await simulation.pause(seconds)
+
+    note.enqueue_many(range(50))  # these are no load, because they came before the sweep
+    monkeypatch.setattr(pace.asyncio, "sleep", enqueue_in_first_pause)
+    monkeypatch.setattr(sweep, "find_due", partial(sql.find_due, limit=200))
+    assert simulation.sweep(0.01).swept == ROWS
+    assert [pause > 0 for pause in simulation.pauses] == [True, True, False, False, False, False]
+
+
+def test_a_wait_for_a_connection_changes_no_pause(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: N3
     monkeypatch.setattr(fault_points, "hit", lambda _: setattr(simulation, "now", simulation.now + 0.1))
     assert simulation.sweep(0.01).swept == ROWS
-    assert set(simulation.pauses) == {0}
+    assert simulation.pauses == pytest.approx([0.07] * 7)
 
 
 def test_a_long_pause_is_taken_without_the_lease(simulation: Simulation) -> None:  # contract: N3
     assert not simulation.sweep(40).finished
     assert simulation.pauses == [pace.MAX_PAUSE_S, 0]
     wait_s, _ = simulation.app.databases["default"].run(sweep_lease.peek, sweep_lease.EVERY)
-    assert wait_s == pytest.approx(2 * 3 * 40 - pace.MAX_PAUSE_S, abs=20)
+    assert wait_s == pytest.approx(2 * 40 - pace.MAX_PAUSE_S, abs=20)
 
 
 def test_transactions_stop_growing_and_shrink_again() -> None:  # contract: N3
-    assert [pace.next_chunk(800, took_s, 900) for took_s in (0.1, 0.4, 0.6)] == [900, 800, 400]
+    timer = pace.Pace(lambda: 0)
+    timer.count_enqueues(1)
+    timer.count_enqueues(11)
+    assert [timer.next_chunk(800, took_s, 900) for took_s in (0.1, 0.4, 0.6)] == [900, 800, 400]
+    timer.count_deletion(30)
+    assert timer.next_chunk(800, 0.1, 900) == 400

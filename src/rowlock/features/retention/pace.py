@@ -1,4 +1,8 @@
-"""Pace a sweep by the time that its statements take, so that a faster database is swept faster."""
+"""Pace a sweep by the time that its statements take, so that a faster database is swept faster.
+
+A sweep normally uses small transactions and long pauses, so that jobs rarely wait for it, and never for long. While it
+is behind the jobs, it doesn't pause, and its transactions grow.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +17,18 @@ from rowlock.store.connections.database import Database
 
 T = TypeVar("T")
 
-SHARE = 1 / 4
-"""The share of the time during which a sweep's statements run."""
-ROWS_PER_CLAIM = 3
-"""A sweep doesn't pause until it has deleted this many rows for each job that its worker has claimed meanwhile.
-
-A busy worker delays each of the sweep's statements, which would make the pauses longest while rows pile up fastest.
-A job can leave three rows to sweep: itself, its result and its progress.
-"""
+MIN_SHARE = 1 / 8
+"""The share of the time during which a sweep's statements run, if they are fast."""
+INTERVAL_S = 0.09
+"""Slower statements get a larger share, so that one starts this often. That is about 1,100 rows a second."""
+MAX_SHARE = 1 / 2
+"""The limit of that share, which protects a slow database."""
+ROWS_PER_JOB = 3
+"""A job can leave three rows to sweep: itself, its result and its progress."""
 MAX_PAUSE_S = 10.0
 """The longest pause within a sweep. The sweep's lease must outlast it and the next statement."""
 MIN_CHUNK = 100
-"""The number of rows in a table's first transaction."""
+"""The number of rows in a transaction, unless the sweep is behind."""
 CHUNK_S = 0.5
 """Transactions get larger for as long as they stay below this time."""
 
@@ -32,13 +36,14 @@ CHUNK_S = 0.5
 class Pace:
     """The timer of a sweep's statements. `read` and `write` are store functions that run and time another one.
 
-    A wait for a connection or for SQLite's write lock counts as a pause. `count_claims` returns how many jobs the
-    worker has claimed in this database so far.
+    `count_claims` returns how many jobs the worker has claimed in this database so far.
     """
 
     def __init__(self, count_claims: Callable[[], int]) -> None:
         self._count_claims = count_claims
         self._earlier_claims = count_claims()
+        self._first_job_id: int | None = None
+        self._enqueued = 0
         self._rows = 0
         self.worked_s = 0.0
         """The total time of the statements so far."""
@@ -63,14 +68,26 @@ class Pace:
             self._count_work(began_at)
 
     def count_deletion(self, rows: int) -> None:
-        """Count deleted rows, and drop the pause if the sweep is behind its worker."""
+        """Count deleted rows, and drop the pause if the sweep is behind."""
         self._rows += rows
-        if rows and self.is_behind():
+        if rows and self._is_behind():
             self._resume_at = monotonic()
 
-    def is_behind(self) -> bool:
-        """Return whether the worker may be producing rows faster than the sweep deletes them."""
-        return self._rows < ROWS_PER_CLAIM * (self._count_claims() - self._earlier_claims)
+    def count_enqueues(self, last_job_id: int | None) -> None:
+        """Estimate from the highest job id how many jobs all processes have enqueued since the first call."""
+        if self._first_job_id is None:
+            self._first_job_id = last_job_id
+        elif last_job_id is not None:
+            self._enqueued = last_job_id - self._first_job_id
+
+    def next_chunk(self, rows: int, took_s: float, max_rows: int) -> int:
+        """Return the size of the next transaction, after one of `rows` rows.
+
+        A transaction takes about ten round trips. With few rows in each, a sweep might never catch up.
+        """
+        if took_s > CHUNK_S or not self._is_behind():
+            return max(MIN_CHUNK, rows // 2)
+        return min(max_rows, rows * 2) if took_s < CHUNK_S / 2 else rows
 
     def pause_s(self) -> float:
         """Return how long the sweep has to pause to keep to its share."""
@@ -83,15 +100,14 @@ class Pace:
     def _count_work(self, began_at: float) -> None:
         took_s = monotonic() - began_at
         self.worked_s += took_s
-        # A late start shortens the next pauses, but a long wait must not buy a long burst.
-        self._resume_at = max(self._resume_at, began_at - CHUNK_S) + took_s / SHARE
+        interval_s = max(took_s / MAX_SHARE, min(took_s / MIN_SHARE, INTERVAL_S))
+        self._resume_at = max(self._resume_at, began_at) + interval_s
 
+    def _is_behind(self) -> bool:
+        """Return whether jobs may be producing rows faster than the sweep deletes them.
 
-def next_chunk(rows: int, took_s: float, max_rows: int) -> int:
-    """Return the size of the next transaction, after one of `rows` rows.
-
-    A transaction takes about ten round trips. With few rows in each, these would set a ceiling on the rate.
-    """
-    if took_s > CHUNK_S:
-        return max(MIN_CHUNK, rows // 2)
-    return min(max_rows, rows * 2) if took_s < CHUNK_S / 2 else rows
+        Enqueues show the load of all workers. Claims show a worker that is busy with a backlog, which slows the
+        sweep's statements, and so would make the pauses longest.
+        """
+        claimed = self._count_claims() - self._earlier_claims
+        return self._rows < ROWS_PER_JOB * max(self._enqueued, claimed)

@@ -70,6 +70,11 @@ def find_due(
     return KeyPage([tuple(row[1:]) for row in rows], [row[0] for row in rows], len(rows) == limit)
 
 
+def last_job_id(conn: Connection, _db: SqlContext) -> int | None:
+    """Return the highest job id, or None if there is no job."""
+    return conn.scalar(sa.select(sa.func.max(schema.job.c.id)))
+
+
 def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:
     """Return the rows with these keys that are still expired, with all columns, oldest first."""
     assert subject.time is not None

@@ -13,9 +13,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
 from rowlock.features.retention.margin import Margins, may_need_margin
-from rowlock.features.retention.pace import MIN_CHUNK, Pace, next_chunk
+from rowlock.features.retention.pace import MIN_CHUNK, Pace
 from rowlock.features.retention.reports import SweepReport, TableSweep
-from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, remove, rows_of
+from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, last_job_id, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.batched import batched
@@ -162,6 +162,8 @@ class Sweep:
         if scan.lacks_margin:
             await self._add_margin(scan)
         page: KeyPage = await self._read(find_due, scan.subject, scan.branch, scan.after)
+        if page.full:  # otherwise the table is about to be done
+            self._pace.count_enqueues(await self._read(last_job_id))
         done = 0
         while done < len(page.keys):
             if not self._has_time():
@@ -191,7 +193,9 @@ class Sweep:
         for chunk in batched(allowed, scan.chunk):
             before_s = self._pace.worked_s
             await self._take(scan, chunk)
-            scan.chunk = next_chunk(scan.chunk, self._pace.worked_s - before_s, self._max_chunk(scan.subject))
+            scan.chunk = self._pace.next_chunk(
+                scan.chunk, self._pace.worked_s - before_s, self._max_chunk(scan.subject)
+            )
             await self._pause()
 
     def _max_chunk(self, subject: SweptTable) -> int:
@@ -201,8 +205,7 @@ class Sweep:
             limits += [BATCH, self._databases[subject.archive.database].dialect.max_sweep_chunk]
         if not subject.has_integer_key:
             limits.append(BATCH)
-        # On SQLite, a sweep takes turns with a busy worker, which can finish over 100 jobs in each turn.
-        return max(min(limits), BATCH) if self._pace.is_behind() else min(limits)
+        return min(limits)
 
     async def _pause(self) -> None:
         if self._paced:

@@ -55,7 +55,7 @@ class Dialect(ABC):
     name: ClassVar[str]
     label: ClassVar[str]
     max_sweep_chunk: ClassVar[int]
-    """The most rows that retention deletes in one transaction, while it keeps up with its worker."""
+    """The most rows that retention deletes in one transaction."""
     max_batch: ClassVar[int]
     """Max job ids per statement."""
     has_server: ClassVar[bool] = True

@@ -41,7 +41,7 @@ class SQLite(Dialect):
     name: ClassVar[str] = "sqlite"
     label: ClassVar[str] = "SQLite"
     before_colon: ClassVar[str] = "substr({0}, 1, instr({0} || ':', ':') - 1)"
-    max_sweep_chunk: ClassVar[int] = 100  # all other writers wait meanwhile
+    max_sweep_chunk: ClassVar[int] = 500  # all other writers wait meanwhile
     max_batch: ClassVar[int] = 500
     version_hint: ClassVar[str] = "INDEXED BY rowlock_job_version"
     has_server: ClassVar[bool] = False
