@@ -155,7 +155,8 @@ class Runner:
 
     def _has_succeeded(self, request: Any) -> bool:
         """Return whether a crash came after the task's success, and after all that Celery sends on its behalf."""
-        backend, context = request.task.backend, request._context  # noqa: SLF001
+        backend = request.task.backend
+        context = request._context  # noqa: SLF001
         if isinstance(backend, DisabledBackend) or backend.get_state(request.id) != states.SUCCESS:
             return False
         if self._publisher.defers:  # the result is stored first then, so it proves nothing

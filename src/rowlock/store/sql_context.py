@@ -43,6 +43,12 @@ class SqlContext:
     program = "rowlock"
     migrate_advice = "run `rowlock migrate`"
     full_errors_option = 'App(errors="full")'
+    pinned_recipe: EngineRecipe | None = None
+    """How sync engines connect, if that must not follow the working directory and the environment."""
+    max_idle_s: float | None = None
+    """How long a sync engine keeps an unused connection, unless logins are slow. None is no limit."""
+    notify = False
+    """The setting `database.<name>.notify`."""
 
     def __init__(
         self, name: str, url: URL, *, clock: Clock = SYSTEM, wait_ms: int = 2_000, pooler: bool = False
@@ -90,12 +96,6 @@ class SqlContext:
         self.skip_limit_lock_until = 0.0
         """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
         self.trust, self.round_trip = Trust(), RoundTrip()
-        self.pinned_recipe: EngineRecipe | None = None
-        """How sync engines connect, if that must not follow the working directory and the environment."""
-        self.max_idle_s: float | None = None
-        """How long a sync engine keeps an unused connection, unless logins are slow. None is no limit."""
-        self.notify = False
-        """The setting `database.<name>.notify`."""
         self.notify_throttle = NotifyThrottle()
 
     @property

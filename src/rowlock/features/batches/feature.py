@@ -72,7 +72,8 @@ class BatchesFeature(Feature):
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
         if state is not State.BLOCKED or not (ids := sql.open_of(conn, job_id, MAX_NAMED + 1)):
             return None
-        ids, more = ids[:MAX_NAMED], " and more" if ids[MAX_NAMED:] else ""
+        more = " and more" if ids[MAX_NAMED:] else ""
+        ids = ids[:MAX_NAMED]
         clause = f"until it is replayed or purged, it keeps batch {', '.join(map(str, ids))}{more} open"
         return clause, {"keeps_open": ids}
 

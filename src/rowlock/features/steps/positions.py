@@ -65,7 +65,8 @@ SELECT job, phase, saga, step, wait_kind, jobs, id, oldest, in_workflow FROM (
       FROM ({groups}) g) ranked
    WHERE place <= {limit:d}) kept
  WHERE workflow <= {limit + 1:d}"""
-    now, from_db = db.clock.host_now(), db.dialect.from_db  # now stands in for an unreadable time
+    now = db.clock.host_now()  # stands in for an unreadable time
+    from_db = db.dialect.from_db
     return [
         PositionCount(Position(*map(as_str, position)), as_str(wait), count, id, from_db(oldest) or now, int(total))
         for *position, wait, count, id, oldest, total in fetch(conn, text(statement), db.now_params())

@@ -111,7 +111,8 @@ class WireType(Generic[T]):
                 refuse_depth(raw)
             return self._decode(raw)
         except TypeMismatch as mismatch:
-            path, rule = self._path(mismatch), mismatch.rule.partition(". ")[0]  # its advice is for an enqueue
+            path = self._path(mismatch)
+            rule = mismatch.rule.partition(". ")[0]  # its advice is for an enqueue
         except UnicodeError:
             path, rule = self.name, "the text isn't valid UTF-8"
         except msgspec.MsgspecError as exc:

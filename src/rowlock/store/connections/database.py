@@ -50,7 +50,8 @@ Arguments = tuple[Any, ...]
 Use = Enum("Use", "CALLS BLOCKS WORKER")
 """What a pool is for: the calls of handlers and other callers, the transactions of `begin`, or a worker's queries."""
 CALLER_CONNECTIONS = 15
-WORKER_CONNECTIONS, RENEWAL_CONNECTIONS = 4, 2
+WORKER_CONNECTIONS = 4
+RENEWAL_CONNECTIONS = 2
 """The second connection for renewals is opened only to wait for a locked row."""
 EXTRA_CONNECTIONS = 3
 """What tenant schemas or queue tables add to both, because each of them can be locked separately."""
@@ -179,7 +180,8 @@ class Database(SqlContext):
     def clone(self) -> Database:
         """Return the copy for the thread that renews leases. It has connections of its own."""
         copy = self.per_process(Database._copy) if self.dialect.has_server else self._copy()
-        copy._renews, copy.has_queue_tables = True, self.has_queue_tables  # noqa: SLF001 - the same class
+        copy._renews = True  # noqa: SLF001 - the same class
+        copy.has_queue_tables = self.has_queue_tables
         return copy
 
     def with_own_pool(self, size: int | None, *, wait_ms: int) -> Database:

@@ -36,15 +36,18 @@ It is also how long a server counts as writable after it has said so. A worker w
 """
 POOLER_REQUESTS = 3
 """Behind a pooler, a query takes at least this many requests, because it needs a transaction."""
-KEEP_FACTOR, MAX_KEEP_S = 10, 10.0
+KEEP_FACTOR = 10
 """A host's process keeps a connection this many times as long as its login took, to spare a slow server the next."""
+MAX_KEEP_S = 10.0
 MAX_IDLE_S = 60.0
 MAX_WAIT_S = 10.0
 """How long a caller waits for a connection. A worker's query has its own deadline, and a handler tries again."""
 LOGIN_PATIENCE_S = 1.0
 """How long a login without an answer holds up the next."""
-FIRST_BACKOFF_S, GROWTH_BACKOFF_S = 0.05, 30.0
-"""The first pause after a failed login, and the longest one in a pool whose open connections can do the work."""
+FIRST_BACKOFF_S = 0.05
+"""The first pause after a failed login."""
+GROWTH_BACKOFF_S = 30.0
+"""The longest such pause in a pool whose open connections can do the work."""
 # The entries in a connection's `info`, with monotonic times.
 TAKEN_AT, USED_AT, WRITABLE_AT = "rowlock_taken", "rowlock_used", "rowlock_writable"
 
@@ -216,7 +219,8 @@ class PacedPool(Pool):
                 self._db.trust.note_needed_login(failed=False)
             self._end_login(call)
             return entry
-        self._failure, self._failed_at = copy(failure), monotonic()  # a traceback would keep the caller's objects alive
+        self._failure = copy(failure)  # a traceback would keep the caller's objects alive
+        self._failed_at = monotonic()
         self._was_timeout = may_come_from_delay(self._db, failure)
         self._backoff_s = min(GROWTH_BACKOFF_S, 2 * self._backoff_s or FIRST_BACKOFF_S)
         if not self._needs_login:
@@ -339,7 +343,8 @@ class PacedPool(Pool):
     def _shrink_later(self) -> None:
         keep, idle_s, after_s = self._rules.keep, MAX_IDLE_S, MAX_IDLE_S / 2
         if self._db.max_idle_s is not None and not self._dialect.is_async:
-            keep, idle_s = 0, 0.0  # a host's other processes may need the connections
+            keep = 0  # a host's other processes may need the connections
+            idle_s = 0.0
             after_s = max(self._db.max_idle_s, min(MAX_KEEP_S, KEEP_FACTOR * self._login_s))
         if self._shrinking is not None or len(self.opened_at) <= keep or self._is_disposed:
             return

@@ -10,8 +10,10 @@ from enum import IntEnum
 from math import inf
 from time import monotonic
 
-FAST_S, SLOWEST_S = 0.1, 1.0
-"""Below the first round trip, nothing is spaced. Above the second, the spacing doesn't grow any more."""
+FAST_S = 0.1
+"""Below this round trip, nothing is spaced."""
+SLOWEST_S = 1.0
+"""Above this round trip, the intervals don't grow any more."""
 WINDOW_S = 10.0
 """The renewal thread gets an answer within this time, also if the worker's event loop is blocked."""
 READ_ONLY_S = 5.0

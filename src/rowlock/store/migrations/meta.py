@@ -7,10 +7,12 @@ from sqlalchemy import Connection, select, text
 from rowlock.store import schema
 from rowlock.store.sql_context import SqlContext
 
-COMPATIBLE, BREAKING = "migration:", "breaking:"
-"""Prefixes of the migration rows. They tell an older Rowlock whether it can still use the database."""
-BEGUN, DONE = "0 0", "done"
-"""A migration's first and last value. Until it is done, the value is its next step and the position in that step."""
+# Prefixes of the migration rows. They tell an older Rowlock whether it can still use the database.
+COMPATIBLE = "migration:"
+BREAKING = "breaking:"
+BEGUN = "0 0"
+"""A migration's first value. Until it is `DONE`, the value is its next step and the position in that step."""
+DONE = "done"
 
 
 def read(conn: Connection, db: SqlContext) -> dict[str, str]:

@@ -92,7 +92,9 @@ class DueIndex:
 
             found_levels = tuple(sorted(set(levels) - {None}))
             if len(found_levels) > MAX_LEVELS:
-                self._levels, self._order = (), ()  # from now on, act as if there were no index
+                # From now on, act as if there were no index.
+                self._levels = ()
+                self._order = ()
                 return None
             self._levels = found_levels
             if not set(found_levels).issubset(known_levels):

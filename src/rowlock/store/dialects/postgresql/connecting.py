@@ -46,7 +46,8 @@ SEVERAL_HOSTS_DEFAULTS = {
 
 
 def recipe(url: URL, *, is_async: bool, pooler: bool) -> EngineRecipe | None:
-    url, driver = _for_libpq(url), _sync_driver(url)
+    url = _for_libpq(url)
+    driver = _sync_driver(url)
     if is_async and not pooler and _suits_asyncpg(url):
         return EngineRecipe(
             url.set(drivername="postgresql+asyncpg").difference_update_query(["sslmode"]),

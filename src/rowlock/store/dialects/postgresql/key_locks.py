@@ -121,7 +121,9 @@ class KeyLocks:
         except DBAPIError as error:
             if error_number(error) != _OUT_OF_MEMORY:
                 raise
-            free, keeps_locks = True, False  # others have filled the lock table, so rely on the unique index
+            # Others have filled the lock table, so rely on the unique index.
+            free = True
+            keeps_locks = False
         if not keeps_locks:
             self._conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_keys")
         self._conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_keys")

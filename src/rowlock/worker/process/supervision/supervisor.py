@@ -121,7 +121,9 @@ class Process:
         elif line.startswith(READY):
             self.is_ready = True
         elif line.startswith(REPORT):
-            self.report, self.reported_at = Report.of_line(line.removeprefix(REPORT)), monotonic()
+            report = Report.of_line(line.removeprefix(REPORT))
+            self.reported_at = monotonic()  # first, because the endpoint's thread reads both
+            self.report = report
 
     def fileno(self) -> int:
         """Return the socket's file descriptor, for `select`."""
@@ -390,7 +392,8 @@ class Supervisor:
             log.warning("the program can't start. Fix the error above, and the worker will restart when you save.")
             self._next_at = float("inf")  # `run` resets this when a source file changes
         elif has_startup_error and not self._was_full:
-            self._code, self._stopping = code, NO_SIGNAL  # a restart would repeat the logged startup error
+            self._code = code
+            self._stopping = NO_SIGNAL  # a restart would repeat the logged startup error
             self._end_all()
         else:
             self._schedule_restart(process, code)
