@@ -190,7 +190,8 @@ def prepare_process(app: App, *, pool: int | None = None) -> None:
     """
     for db in app.databases.values():
         if db.dialect.has_server:
-            db.pool, db.max_idle_s = db.pool or pool, 1.0
+            db.pool = db.pool or pool
+            db.max_idle_s = 1.0
         if db.tenant is None and not given_engines(db.target):
             db.pinned_recipe = db.dialect.connector.pinned_recipe(db)
     app.close()

@@ -557,10 +557,12 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         call = callback_of(then)
         connection, detached = shared_connection([call], self._declared.jobs, connection, detached, who="app.batch")
-        job, db = call.job, self._database_of_call(call)
+        job = call.job
+        db = self._database_of_call(call)
 
         def joined() -> object:
-            found, own = self._binding.choose(db, connection, detached=detached, who="app.batch"), open_here()
+            found = self._binding.choose(db, connection, detached=detached, who="app.batch")
+            own = open_here()
             return own.for_savepoint() if own is not None and found is (own.aconnection or own.sync) else found
 
         call = Call(job, self._events.enqueuing(call), call._call_options)
@@ -629,7 +631,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _override(self, parts: Parts, results: Results | None = None) -> Generator[None]:
         """Replace the application's `Parts`, and optionally its `Results`, with a test case's during the block."""
         own = self._parts, self._results
-        self._parts, self._results = parts, results or self._results
+        self._parts = parts
+        self._results = results or self._results
         try:
             yield
         finally:

@@ -106,7 +106,8 @@ class Rowlock(App):
         return self._per_app.serving()
 
     def _databases_of(self, app: Flask) -> Databases:
-        settings, others = self.settings, self._other_databases or {}
+        settings = self.settings
+        others = self._other_databases or {}
         target = cast("dict[str, Any]", app.config).get("ROWLOCK_DATABASE_URL")
         in_settings = has_setting(settings, "database.default.url")
         if target is None and not in_settings and "default" not in others:
@@ -131,7 +132,8 @@ class Rowlock(App):
 
     @contextmanager
     def _app_context(self, _ctx: Context) -> Generator[None]:
-        app, transaction = self._per_app.current(), open_here()
+        app = self._per_app.current()
+        transaction = open_here()
         db = app.extensions.get("sqlalchemy")
         with app.app_context():
             # Another URL may have another user or other settings. So its session stays apart, and is only watched.
@@ -195,14 +197,17 @@ def _joined(base: type) -> type:
 def _session_in(db: SQLAlchemy, transaction: HandlerTransaction) -> Generator[None]:
     """Let `db.session` work on the job's connection. Its commits and rollbacks only end savepoints."""
     session: Any = db.session()
-    engine, get_bind, base = db.engine, session.get_bind, session.__class__
+    engine = db.engine
+    get_bind = session.get_bind
+    base = session.__class__
 
     def bind(*args: Any, **kwargs: Any) -> Any:
         found = get_bind(*args, **kwargs)
         return transaction.sync if found is engine else found
 
     session.get_bind = bind  # Flask-SQLAlchemy ignores `Session.bind`
-    session.rowlock_owner, session.join_transaction_mode = transaction, "create_savepoint"
+    session.rowlock_owner = transaction
+    session.join_transaction_mode = "create_savepoint"
     session.__class__ = _joined(base)  # `with` looks up `__exit__` in the class
     try:
         yield

@@ -44,7 +44,9 @@ class Audit:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        db, action, by = pick(self._app.databases, database), _checked_action(action), checked_by(by)
+        db = pick(self._app.databases, database)
+        action = _checked_action(action)
+        by = checked_by(by)
         db = db.telemetry or db
         return db.run(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
 

@@ -46,7 +46,10 @@ class Diagnosis:
     """The facts about one database, and the problems that follow from them."""
 
     def __init__(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta, keep: int | None) -> None:
-        self._conn, self._db, self._max_wait, self._keep = conn, db, max_wait, keep
+        self._conn = conn
+        self._db = db
+        self._max_wait = max_wait
+        self._keep = keep
         self._commands = {
             name: job._definition.command for name, job in app.declared_jobs.items() if job._definition.has_handler
         }
@@ -108,7 +111,8 @@ class Diagnosis:
         if self.workers or not self.queues:
             return
         waiting = [each.pending for each in self.queues if each.pending.due and not each.paused_at]
-        due, abandoned = sum(each.due for each in waiting), any(each.running for each in self.queues)
+        due = sum(each.due for each in waiting)
+        abandoned = any(each.running for each in self.queues)
         if self._db.tenant is not None and not (due or abandoned):  # the main schema already reports this
             return
         commands = " and one with ".join(sorted({*map(self._start, self._commands.values())} or {self._start(None)}))
@@ -160,7 +164,9 @@ class Diagnosis:
                     break
 
     def _waiting(self, queue: QueueInfo) -> Iterator[Problem]:
-        name, due, oldest = queue.name, queue.pending.due, queue.pending.oldest
+        name = queue.name
+        due = queue.pending.due
+        oldest = queue.pending.oldest
         command = ("workers",) if queue.table else ("jobs", "list", "--state", "due", "--queue", name)
         if queue.paused_at is not None:
             yield Problem(
@@ -190,7 +196,8 @@ class Diagnosis:
 
     def _overdue(self, queue: QueueInfo, command: tuple[str, ...]) -> Problem:
         """Describe a served queue whose oldest due job has exceeded the maximum wait."""
-        name, due = queue.name, queue.pending.due
+        name = queue.name
+        due = queue.pending.due
         may_be_ordered = not queue.table and self._has_ordered_jobs
         could_start = in_turn(self._conn, self._db, name, self._now) if may_be_ordered else None
         if could_start is None:
@@ -233,7 +240,8 @@ class Diagnosis:
         return has_ordered_jobs(self._conn, self._db)
 
     def _why_behind(self, queue: QueueInfo, due: int) -> str:
-        causes, slots = Counter[str](), self.slots[queue.name]
+        causes = Counter[str]()
+        slots = self.slots[queue.name]
         for each in self._parked:
             if each.queue == queue.name:
                 causes["a lock" if each.limit is None else f"limit {each.limit!r}"] += each.jobs
@@ -261,9 +269,11 @@ class Diagnosis:
         announced = announced_since(self._conn, since, inclusive=True)
         names = {version.job for version in announced}
         for each in self._due_versions(lambda each: () if each in announced else queues, len(announced)):
-            what, advice = "declares", "Deploy a worker that declares the job. If it was renamed, use `aliases=`."
+            what = "declares"
+            advice = "Deploy a worker that declares the job. If it was renamed, use `aliases=`."
             if each.job in names:
-                what, advice = "accepts the stored signature of", "Add it to `accepts=`, or deploy code that has it."
+                what = "accepts the stored signature of"
+                advice = "Add it to `accepts=`, or deploy code that has it."
             yield Problem(
                 ProblemKind.UNKNOWN_JOB,
                 f"No worker {what} {each.job}, so {_capped(each.waiting)} can't run",
@@ -278,7 +288,8 @@ class Diagnosis:
     def _overruns(self) -> Iterator[Problem]:
         if not (self.workers and (found := overruns(self._conn, self._db, self._now))):
             return
-        first, more = found[0], f", along with {len(found) - 1:,} more" if len(found) > 1 else ""
+        first = found[0]
+        more = f", along with {len(found) - 1:,} more" if len(found) > 1 else ""
         yield Problem(
             ProblemKind.OVERRUN,
             f"Job {first.id} ({first.job}) is still running after its timeout{more}",
@@ -347,7 +358,8 @@ class Diagnosis:
             yield replace(of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
 
     def _table(self, queue: QueueInfo) -> Iterator[Problem]:
-        rows, logs = partial(_are, noun="row"), "The workers' logs have the errors. Fix the cause"
+        rows = partial(_are, noun="row")
+        logs = "The workers' logs have the errors. Fix the cause"
         if queue.unreadable:
             advice = "Check that it and its dead-letter table exist, and that the database user may read them."
             yield Problem(ProblemKind.UNREADABLE, f"Queue table {queue.table!r} can't be read", advice)
@@ -391,7 +403,8 @@ def _unresolved(groups: Sequence[FailureSummary]) -> list[FailureSummary]:
 def of_groups(kind: ProblemKind, groups: Sequence[FailureSummary], advice: str, *, where: str = "") -> Problem:
     """Summarize the failure groups of one state, and name the largest."""
     groups = _unresolved(groups) or groups
-    count, largest = sum(each.count for each in groups), max(groups, key=lambda each: (each.job != REST, each.count))
+    count = sum(each.count for each in groups)
+    largest = max(groups, key=lambda each: (each.job != REST, each.count))
     cause = (largest.error_class or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
     if largest.category == ErrorCategory.ATTEMPTS_EXHAUSTED and not largest.error_class:
         cause = "its worker died in the last attempt, or it asked for one more"

@@ -19,7 +19,9 @@ from rowlock.worker.setup.application import AppView
 
 def enqueue_by_hand(app: AppView, call: Call, *, by: str | None) -> Enqueued:
     """Store a call and its audit entry in a transaction of Rowlock's own. Raises the errors of `job.enqueue`."""
-    job, db, by = call.job, of_call(app.databases, call), checked_by(by)
+    job = call.job
+    db = of_call(app.databases, call)
+    by = checked_by(by)
     events = Events(app._hooks)
     request = events.enqueuing(call)
     request.check_expiry(job.name, db.clock.host_now())

@@ -67,7 +67,8 @@ def checked_filter(app: AppView, **filter: Unpack[JobFilter]) -> Filter:
     """Check the filters. A job's aliases share its keys, so with a key, `job` matches them. Raises ArgumentError."""
     payloads = filter.pop("search_payloads", True)
     values = checked_values(filter)
-    state, search = values.pop("state", None), values.pop("search", None)
+    state = values.pop("state", None)
+    search = values.pop("search", None)
     phase = next((each for each in (*Phase, *Ending) if each == state), None)
     return Filter(
         state=State.SUCCEEDED if isinstance(phase, Ending) else State.PENDING if phase else state and State(state),

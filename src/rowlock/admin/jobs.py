@@ -57,7 +57,8 @@ _REQUEUES = {Action.REPLAY: Replay, Action.RERUN: Rerun}
 
 
 def _page_query(wanted: Filter, limit: int, after: int | None, timeout: Duration | None) -> Callable[..., Page]:
-    limit, after = checked_limit(limit), checked_after(after)
+    limit = checked_limit(limit)
+    after = checked_after(after)
     if timeout is None:
         return partial(in_snapshot(records.list_), filter=wanted, limit=limit, after=after)
     return partial(scan, filter=wanted, limit=limit, after=after, timeout_s=checked_timeout(timeout).total_seconds())
@@ -205,7 +206,8 @@ class StoredJobs:
             NotFound: There is no such job.
         """
         db = self._database(database)
-        id, known = checked_id(id), KnownVersions(self._app, db)
+        id = checked_id(id)
+        known = KnownVersions(self._app, db)
         return db.run(explain, id, known, self._app.settings.job.unknown_ms, error_text=error_text)
 
     def attempts(self, id: int | str, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
@@ -463,7 +465,8 @@ class StoredJobs:
             raise ArgumentError("There is nothing to update. Pass a new time, a delay or a priority.")
         if (id is None) is (key is None) or (key is None and job is not None):
             raise ArgumentError("update() changes one job. Pass either its id, or key= with an optional job=.")
-        db, by = self._database(database), checked_by(by)
+        db = self._database(database)
+        by = checked_by(by)
 
         def operation() -> Operation[BulkResult]:
             found = (
@@ -505,8 +508,10 @@ class StoredJobs:
         **filter: Unpack[JobFilter],
     ) -> Write[Any]:
         """Check the options that all changes share."""
-        db, wanted = self._database(database), replace(checked_filter(self._app, **filter), ids=checked_ids(ids))
-        by, limit = checked_by(by), checked_max(limit)
+        db = self._database(database)
+        wanted = replace(checked_filter(self._app, **filter), ids=checked_ids(ids))
+        by = checked_by(by)
+        limit = checked_max(limit)
         if progress is not None and not callable(progress):
             raise ArgumentError(
                 f"`progress` is {shown(progress)}. Pass a function that takes the number of changed jobs."

@@ -22,26 +22,29 @@ def limit_problems(
     conn: Connection, db: SqlContext, parked: Sequence[Parked], now: datetime, max_wait: timedelta
 ) -> Iterator[Problem]:
     """Yield a problem for each limit that lets no job start, or that a job has waited for longer than `max_wait`."""
-    limits, by_limit = read_numbers(conn, db), dict[str, list[Parked]]()
+    limits = read_numbers(conn, db)
+    by_limit = dict[str, list[Parked]]()
     for each in parked:
         if each.limit:
             by_limit.setdefault(each.limit, []).append(each)
     served = workers.live_slots(workers.list_(conn, db) if by_limit else ()).keys()
     for name in sorted(limits.keys() | by_limit.keys()):
-        lists, values = by_limit.get(name, []), limits.get(name)
-        first, count = min(lists, key=attrgetter("oldest"), default=None), sum(each.jobs for each in lists)
+        lists = by_limit.get(name, [])
+        values = limits.get(name)
+        first = min(lists, key=attrgetter("oldest"), default=None)
+        count = sum(each.jobs for each in lists)
         late_queues = {each.queue for each in lists if now - each.oldest > max_wait}
         command = ("jobs", "explain", str(first.id)) if first else ()
         if values is None:
-            state, advice = "isn't declared by any worker", "Start a worker that declares it."
+            state = "isn't declared by any worker"
+            advice = "Start a worker that declares it."
         elif values.is_set and 0 in (values.concurrency, values.rate):
-            state, advice = "is set to 0", "Reset it to let these jobs run. The audit log says who set it."
+            state = "is set to 0"
+            advice = "Reset it to let these jobs run. The audit log says who set it."
             command = ("limits", "reset", name)
         elif served and any(queue in served or queue == REST for queue in late_queues):  # else they wait for a worker
-            state, advice = (
-                f"is full ({_allowed(values)})",
-                "Raise the limit, or enqueue fewer jobs. More workers won't help.",
-            )
+            state = f"is full ({_allowed(values)})"
+            advice = "Raise the limit, or enqueue fewer jobs. More workers won't help."
         else:
             continue
         waiting = f", with {counted(count, 'job')} waiting for up to {about(now - first.oldest)}" if first else ""

@@ -113,7 +113,8 @@ def database_status(
     problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app, max_wait)]
     problems += [each for find in app._hooks.problems for each in find(db.name)]
     problems += unreadable_rows(conn, db, app, max_rows)
-    queues, failures = diagnosis.queues, diagnosis.failures
+    queues = diagnosis.queues
+    failures = diagnosis.failures
     return DatabaseStatus(
         db.name,
         by_urgency(replace(each, database=db.name) for each in problems),

@@ -105,7 +105,8 @@ class Adapter:
 
     def _load(self) -> None:
         """Import and declare all tasks. Raises DeclarationError if the configuration can't work."""
-        celery, is_first = self.celery, self._imported is not self.celery
+        celery = self.celery
+        is_first = self._imported is not self.celery
         if is_first:
             _import_tasks(celery)
             self._imported = celery

@@ -119,7 +119,8 @@ class Control(control.Control):
         revocations = self._revocations()
         for record in islice(revocations.records(**filter), MAX_LISTED):
             if stored := revocations.stored(record):
-                headers, is_running = stored.message["headers"], record.state == "running"
+                headers = stored.message["headers"]
+                is_running = record.state == "running"
                 yield {
                     "id": headers["id"],
                     "name": headers.get("shadow", record.job),

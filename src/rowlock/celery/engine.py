@@ -139,14 +139,17 @@ class Engine:
 
     def run(self, ctx: Context, delivery: Delivery) -> Ended:
         """Hand a task over, and wait until it has ended."""
-        answer, beats = SimpleQueue[Ended](), self.heartbeats
+        answer = SimpleQueue[Ended]()
+        beats = self.heartbeats
         with self._lock:
             if self._is_closed or not self._free_slots:
                 return Ended("unstarted")
-            self._waiting[delivery.tag], slot = answer, self._free_slots.pop()
+            slot = self._free_slots.pop()
+            self._waiting[delivery.tag] = answer
         try:
             receive_by = min(beats.main[0], monotonic()) + self._lease_s
-            beats.received[slot], beats.lease_end[slot] = 0, _lease_end(ctx)
+            beats.lease_end[slot] = _lease_end(ctx)
+            beats.received[slot] = 0
             self._outbox.put(pickle.dumps(delivery._replace(slot=slot, receive_by=receive_by)))
             is_revoked = False
             while True:

@@ -62,7 +62,8 @@ class Stored(NamedTuple):
 
     def for_consumer(self, request: Any, tag: str) -> dict[str, Any]:
         """Return the message in kombu's format. `request` is what the method `request` has returned."""
-        encoded, message = self.message.get("body"), request.message
+        encoded = self.message.get("body")
+        message = request.message
         content_type, encoding = self.message["content"] if encoded else (JSON, "utf-8")
         plain = [self.args, self.kwargs, self.message.get("canvas", {})]
         return {
@@ -87,7 +88,8 @@ class TaskMessage(NamedTuple):
     @classmethod
     def of(cls, queue: str, message: Mapping[str, Any]) -> TaskMessage:
         """Return the task in a message of kombu's format. Raises EncodeError for pickle, and for other messages."""
-        headers, body = dict(message["headers"]), message["body"]
+        headers = dict(message["headers"])
+        body = message["body"]
         if not (isinstance(headers.get("task"), str) and headers.get("id")):
             raise EncodeError("Rowlock stores only messages of Celery's task protocol 2. Set task_protocol to 2.")
         if message["content-type"] == PICKLE:
@@ -146,7 +148,8 @@ class TaskMessage(NamedTuple):
 
         Its `args` are then Celery's texts for monitoring tools, which lists show and searches find.
         """
-        envelope, content = self._envelope(), [self.content_type, self.content_encoding]
+        envelope = self._envelope()
+        content = [self.content_type, self.content_encoding]
         if self.task.startswith("celery."):  # the texts of a chord's check would show its callback's arguments
             envelope["headers"] |= dict.fromkeys(_MASKS, "")
         shown = [text for name in _MASKS if (text := envelope["headers"].get(name)) not in (None, "", "()", "[]", "{}")]

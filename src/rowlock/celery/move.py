@@ -41,7 +41,9 @@ def move(
     `report` is called for each message, with the reason if it was left. Raises ArgumentError if the broker can't be
     reached, or if Celery workers consume one of the queues.
     """
-    celery, own, counts = publisher.jobs.celery, _queues_of(publisher.jobs), Counter[Result]()
+    celery = publisher.jobs.celery
+    own = _queues_of(publisher.jobs)
+    counts = Counter[Result]()
     names = set(queues) or own
     with _connect(celery, url) as connection:
         replies = celery.control.broadcast("active_queues", reply=True, connection=connection, timeout=PING_S)
@@ -99,7 +101,8 @@ def _listed_queues(connection: Any) -> set[str]:
 
 def _lengths(connection: Any, queues: Collection[str]) -> Counter[str]:
     """Return the lengths of the queues that aren't empty. On Redis, a declaration creates nothing."""
-    lengths, passive = Counter[str](), connection.transport.driver_type != "redis"
+    lengths = Counter[str]()
+    passive = connection.transport.driver_type != "redis"
     for queue in sorted(queues):
         with connection.channel() as channel, suppress(ChannelError):  # no such queue
             lengths[queue] = channel.queue_declare(queue, passive=passive).message_count
@@ -163,7 +166,8 @@ def _in_redis(connection: Any, queues: Collection[str], others: Counter[str]) ->
     This reads kombu's keys directly. kombu itself removes a message before it hands it over, and so could lose it.
     """
     client = _redis_client(channel := connection.default_channel)
-    prefix, separator = channel.global_keyprefix, channel.sep
+    prefix = channel.global_keyprefix
+    separator = channel.sep
     for queue in sorted(queues):
         for step in channel.priority_steps:
             key = f"{prefix}{queue}{separator}{step}" if step else f"{prefix}{queue}"
@@ -176,7 +180,8 @@ def _in_redis(connection: Any, queues: Collection[str], others: Counter[str]) ->
                 )
                 left += not removed
                 removed.clear()
-    held, index = prefix + channel.unacked_key, prefix + channel.unacked_index_key
+    held = prefix + channel.unacked_key
+    index = prefix + channel.unacked_index_key
     for tag, raw in client.hscan_iter(held):
         with suppress(Exception):  # `_take` reports an unreadable message
             if (routed := _route_held(channel, raw)[1]) and routed.isdisjoint(queues):

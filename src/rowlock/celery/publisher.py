@@ -266,7 +266,8 @@ class Publisher:
             )
         if message.queue != self.jobs.celery.conf.task_default_queue:
             options["queue"] = message.queue
-        job, (args, kwargs) = self.jobs.app.declared_jobs[message.task], message.arguments()
+        job = self.jobs.app.declared_jobs[message.task]
+        args, kwargs = message.arguments()
         return job.using(detached=self.is_detached(), **options).prepare(*args, **kwargs)
 
     def _on_enqueued(self, event: Event) -> None:

@@ -70,7 +70,8 @@ def _count_in_redis(
     Celery deletes the chord from Redis even if its body couldn't be stored. So after an outage or a crash, the member's
     next attempt would send nothing, and succeed.
     """
-    sender, client = publisher().sender, backend.client
+    sender = publisher().sender
+    client = backend.client
     if sender is None or sender.keep is not None:
         return count(request, *args, **kwargs)
     key = backend.get_key_for_group(f"{request.group}.{sender.task_id}", ".unsent")

@@ -46,7 +46,8 @@ class Runner:
 
     def run(self, ctx: Context, stored: Stored) -> Outcome | None:
         """Run the task, and return the job's outcome. Raises the exception of a task that has failed for good."""
-        celery, own = self._jobs.celery, self._jobs[ctx.job]
+        celery = self._jobs.celery
+        own = self._jobs[ctx.job]
         celery.set_current()
         request = stored.request(celery, ctx.job, queue=ctx.queue, hostname=self._hostname, redelivered=ctx.attempt > 1)
         try:
@@ -122,7 +123,8 @@ class Runner:
 
     def _after_lost_attempt(self, ctx: Context, own: TaskJob, request: Any) -> Outcome | None:
         """Tell Celery about a crash, which its worker couldn't report. Return None if the task may start again."""
-        task, earlier = own.task, self._jobs.app.jobs.attempts(ctx.id, limit=ctx.attempt - 1)
+        task = own.task
+        earlier = self._jobs.app.jobs.attempts(ctx.id, limit=ctx.attempt - 1)
         if any(attempt.outcome == "timed_out" for attempt in earlier):
             limit = own.job.timeout.total_seconds()
             request.on_timeout(soft=False, timeout=limit)

@@ -46,8 +46,10 @@ def in_pool(
     step: int, slot: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any
 ) -> Any:
     """Run a task. Celery's pool calls this in place of `trace`, with that function's arguments."""
-    publisher, lease_s = steps[step].before_task(), attempt.record.lease_ms / 1000
-    call, outage_end = partial(trace, name, task_id, *more), partial(steps[step].outage_end, slot)
+    publisher = steps[step].before_task()
+    lease_s = attempt.record.lease_ms / 1000
+    call = partial(trace, name, task_id, *more)
+    outage_end = partial(steps[step].outage_end, slot)
     return traced(publisher, attempt, task_id, call, patience_s=lease_s, outage_end=outage_end)
 
 
@@ -60,15 +62,19 @@ def traced(
     The `options` are those of `Publisher.sending_as`.
     """
     raised: dict[str, BaseException | None] = {}
-    token, result, follow_ups = _raised.set(raised), None, ()
+    token = _raised.set(raised)
+    result = None
+    follow_ups = ()
     try:
         with attempt.running(), publisher.sending_as(attempt.context(), task_id, **options) as sender:
             try:
                 result = trace()
                 error = exception_of(result[1]) if result[0] else None
             except Exception as escaped:  # noqa: BLE001 - the pool `threads` would report it to nobody
-                result, error = ExceptionInfo(), escaped
-            follow_ups, sender.deferred = sender.deferred or (), None
+                result = ExceptionInfo()
+                error = escaped
+            follow_ups = sender.deferred or ()
+            sender.deferred = None
     except Unsent as unsent:
         return None, Ended("crashed", str(unsent))
     except Exception as refusal:  # noqa: BLE001 - it becomes the job's error

@@ -27,7 +27,9 @@ TRANSPORT_ALIASES[NAME] = f"{__name__}:Transport"
 
 def install(celery: Any, adapter: Callable[[], Any], event_broker: str | None) -> None:
     """Make Rowlock the broker of `celery`. A connection for reading with an explicit URL still reaches that URL."""
-    for_write, for_read, per_thread = celery.connection_for_write, celery.connection_for_read, threading.local()
+    for_write = celery.connection_for_write
+    for_read = celery.connection_for_read
+    per_thread = threading.local()
     events = None if event_broker is None else EventBroker(celery, event_broker)
 
     def connect() -> Any:

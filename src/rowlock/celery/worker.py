@@ -49,7 +49,8 @@ class EngineStep(bootsteps.StartStopStep):
 
     def include(self, parent: Any) -> bool:
         """Prepare Celery's worker, which has created its pool. Raises if the configuration can't work."""
-        self._worker, self._adapter = parent, parent.app.rowlock.connected()
+        self._adapter = parent.app.rowlock.connected()
+        self._worker = parent
         self._slots = checks.slots_of(parent, self._adapter.jobs)
         self._hosting = ExitStack()
         self._hosting.enter_context(adapters.hosting(self._adapter.jobs.app))
@@ -67,15 +68,19 @@ class EngineStep(bootsteps.StartStopStep):
 
     def start(self, parent: Any) -> None:
         """Start the engine, and wait until it has reached the database."""
-        adapter, app = self._adapter, self._adapter.jobs.app
+        adapter = self._adapter
+        app = self._adapter.jobs.app
         self._queues = sorted(queue.name for queue in parent.app.amqp.queues.consume_from.values())
         ours, theirs = multiprocessing.Pipe()
-        self._pipe, self._pid = Pipe(ours), None
+        self._pipe = Pipe(ours)
+        self._pid = None
         adapter.step = tracing.steps[id(self)] = self
         connection = parent.app.connection_for_write()
         adapter.revocations.events = parent.app.events.Dispatcher(connection, parent.hostname, parent.task_events)
         engine = Engine(app, adapter.revocations, Pipe(theirs), parent.hostname, self._queues, self._slots)
-        adapter.runner.engine, engine.time_limit, self._heartbeats = engine, parent.time_limit, engine.heartbeats
+        adapter.runner.engine = engine
+        engine.time_limit = parent.time_limit
+        self._heartbeats = engine.heartbeats
         is_command = isinstance(parent, Worker) and threading.current_thread() is threading.main_thread()
         self._is_new = hasattr(os, "fork") and bool(is_command or self._has_children or self._worker.beat)
         """Whether this process is neither the engine's, nor has run a task."""
@@ -211,7 +216,8 @@ class EngineStep(bootsteps.StartStopStep):
             return apply_async(target, args, **options)
         if (task := self._tasks.get(request.message.delivery_tag)) is None:  # it was handed back
             return None
-        task.request, request.request_dict["eta"] = request, task.eta
+        task.request = request
+        request.request_dict["eta"] = task.eta
         request.on_reject = lambda _logger, _errors, requeue: setattr(task, "is_requeued", requeue)
         on_result, on_error, on_timeout = (options[name] for name in ("callback", "error_callback", "timeout_callback"))
         timed_out: list[Any] = []
@@ -268,7 +274,8 @@ class EngineStep(bootsteps.StartStopStep):
     @contextmanager
     def _sending(self, task: Task) -> Generator[None]:
         """Mark what Celery publishes in the block, such as an error callback, as sent on behalf of the task."""
-        attempt, task_id = task.delivery.attempt, str(task.delivery.message["headers"]["id"])
+        attempt = task.delivery.attempt
+        task_id = str(task.delivery.message["headers"]["id"])
         sender = None
         try:
             with attempt.running(), self._adapter.publisher.sending_as(attempt.context(), task_id) as sender:
@@ -286,7 +293,9 @@ class EngineStep(bootsteps.StartStopStep):
     @contextmanager
     def _reporting(self, task: Task, ended: Ended) -> Generator[None]:
         """End a task after Celery has reported its end in the block."""
-        request, is_unreported, follow_ups = task.request, ended.how == "lost", ended.follow_ups
+        request = task.request
+        is_unreported = ended.how == "lost"
+        follow_ups = ended.follow_ups
         try:
             with self._sending(task):
                 yield

@@ -47,7 +47,8 @@ class AttemptLog:
         end = "wait" if event.waits_for and event.outcome == "snooze" else event.outcome or ""
         if (now := monotonic()) >= self._until:
             self.sum_up()
-            self._until, self._lines = now + 1, 0
+            self._until = now + 1
+            self._lines = 0
         self._lines += 1
         if self._lines > MAX_LINES:
             if not self._others:

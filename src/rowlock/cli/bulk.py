@@ -316,7 +316,8 @@ def _progress(done: str, total: int | None) -> Callable[[int], None]:
 def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *, dry_run: bool, json: bool) -> None:
     from rowlock.admin.schemas.sums import sum_results
 
-    result, counts = sum_results(results), {name: each.count for name, each in results.items() if each.count}
+    result = sum_results(results)
+    counts = {name: each.count for name, each in results.items() if each.count}
     if scope.has_several:
         result = replace(result, new_ids=())  # an id means nothing without its schema
     more = ", or asked to stop if running" if done == "cancelled" else ""

@@ -328,7 +328,8 @@ def _count(count: Count) -> tuple[str, ...]:
 def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
     from rowlock.store.admin.records import phase_of, run_time, state_of
 
-    frame, is_waiting = innermost_frame(record.error_location), phase_of(record, now) == "waiting"
+    frame = innermost_frame(record.error_location)
+    is_waiting = phase_of(record, now) == "waiting"
     state = f"waiting for {shortened(record.waits_for or '')}" if is_waiting else str(state_of(record))
     ran = run_time(record, now)
     return (

@@ -31,7 +31,8 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the standard library's name
         """Return the line without its traceback."""
-        line, job = super().formatMessage(record), getattr(record, "rowlock_job", None)
+        line = super().formatMessage(record)
+        job = getattr(record, "rowlock_job", None)
         if job is None or record.name == log.name:  # Rowlock's own messages already name the job
             return line
         fields = vars(record)

@@ -159,7 +159,8 @@ def put(
             raise CommandError(f"job {job!r}: --arguments {error.problem}") from None
         builder = CallBuilder(target, target.using(schema=db.tenant)._call_options)
         call = builder.from_payload(encoded, msgspec.json.decode(encoded))
-        trigger, zone = _trigger(expr, timezone), timezone or loaded_app._schedules.timezone()
+        trigger = _trigger(expr, timezone)
+        zone = timezone or loaded_app._schedules.timezone()
         options["start_at"] = start_at and _moment("--start-at", start_at, zone)
         options["end_at"] = end_at and _moment("--end-at", end_at, zone)
         created = loaded_app.schedules.put(name, call, trigger, aliases=alias or (), detached=True, **options)
@@ -277,7 +278,8 @@ def explain(
     """
     trigger = _trigger(expr, timezone)
     after = datetime.now(UTC) if start is None else _moment("--from", start, timezone)
-    words, times = trigger.describe(), list(islice(trigger.between(after), count))
+    words = trigger.describe()
+    times = list(islice(trigger.between(after), count))
     if json:
         output.document({"expression": expr, "timezone": timezone, "words": words, "next": times})
         return

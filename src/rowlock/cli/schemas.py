@@ -59,7 +59,8 @@ def answer_in(scope: Scope, names: Collection[str], text: str, value: dict[str, 
         share = counted(len(names), "schema")
         if len(names) < len(scope.databases):
             share = f"{len(names):,} of {len(scope.databases):,} schemas"
-        text, value = f"in {share}: {text}", value | {"schemas": list(names)}
+        text = f"in {share}: {text}"
+        value = value | {"schemas": list(names)}
     output.answer(text, value, json=json)
 
 

@@ -46,7 +46,8 @@ def status(
     """
     with closing(application(app)) as loaded_app:
         found = loaded_app.status(database=database, max_wait=max_wait, max_rows=max_rows)
-        several, program = len(loaded_app.databases) > 1, program_of(loaded_app)
+        several = len(loaded_app.databases) > 1
+        program = program_of(loaded_app)
     if json:
         problems = [asdict(each) | {"command": _command(program, each, app)} for each in found.problems]
         databases = [{name: getattr(each, name) for name in ("name", *COUNTS)} for each in found.databases]

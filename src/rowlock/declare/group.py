@@ -194,7 +194,8 @@ class JobDecorators:
             DeclarationError: An option is invalid, a type can't be stored, or the name is taken.
         """
         frame = caller()
-        site, names = site_of(frame), local_names(frame)
+        site = site_of(frame)
+        names = local_names(frame)
         name = job_name(name, what=f"a job ({site}): name")
         where = f"job {shown(name)} ({site})"
         found = [] if signature is None else read_parameters(signature, job=where, names=names)

@@ -60,7 +60,8 @@ def evidence(path: Path) -> Evidence | None:
         text = path.read_text(encoding="utf-8")
     except OSError:
         return None
-    mark, body = _MARK.search(text), _BODY.search(text)
+    mark = _MARK.search(text)
+    body = _BODY.search(text)
     if mark is None or body is None:
         return None
     digest = hashlib.sha256(body[1].encode()).hexdigest()

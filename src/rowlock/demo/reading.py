@@ -67,7 +67,8 @@ def _story(file: Path, root: Path, taken: set[str]) -> Story:
     title = _MARKUP.sub(r"\1", heading[1]) if heading else file.stem
     name = file.relative_to(root) if root.is_dir() else Path(file.name)
     plain = re.sub(r"[^a-z0-9]+", "-", str(name.with_suffix("")).lower()).strip("-")[:80] or "article"
-    slug, number = plain, 1
+    slug = plain
+    number = 1
     while slug in taken:
         number += 1
         slug = f"{plain}-{number}"

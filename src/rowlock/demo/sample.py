@@ -23,7 +23,8 @@ orders = count(4700)
 
 def seed(app: App) -> None:
     """Fill the shop's database with the last 24 hours."""
-    db, sleep = app.databases["default"], shop.World.sleep
+    db = app.databases["default"]
+    sleep = shop.World.sleep
     with TestApp(app, engine=db.url, now=datetime.now(UTC) - DAY, allow_failures=True) as day:
 
         async def skip(seconds: float) -> None:

@@ -62,7 +62,8 @@ class JobAdmin(admin.ModelAdmin):
         return TemplateResponse(request, "admin/rowlock/job/list.html", context)
 
     def _apply(self, request: Any, by: str) -> None:
-        app, ids = get_app(), [_id(each) for each in request.POST.getlist("id")]
+        app = get_app()
+        ids = [_id(each) for each in request.POST.getlist("id")]
         actions: dict[str, tuple[Any, str, str]] = {
             "replay": (
                 app.jobs.replay,

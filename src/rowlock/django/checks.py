@@ -45,7 +45,8 @@ def check_configuration(**_kwargs: object) -> list[Any]:
 def check_deployment(**_kwargs: object) -> list[Any]:
     """Check what only matters in production, for `check --deploy`."""
     try:
-        db, skipped = get_app().database, registry.discover()
+        db = get_app().database
+        skipped = registry.discover()
     except (RowlockError, ImproperlyConfigured, TypeError, ImportError, InvalidTask):
         return []  # `check_configuration` reports it
     messages = [

@@ -115,7 +115,8 @@ def get_config() -> Config:
 
 
 def _read_backend(where: str, backend_class: type, entry: Mapping[str, Any]) -> BackendConfig:
-    queues, given = entry.get("QUEUES", ["default"]), entry.get("OPTIONS", {})
+    queues = entry.get("QUEUES", ["default"])
+    given = entry.get("OPTIONS", {})
     if not isinstance(queues, list | tuple | set | frozenset) or not isinstance(given, Mapping):
         raise SettingsError(f"{where}: QUEUES must be a list of names, and OPTIONS a dict.")
     if misplaced := sorted(entry.keys() & _TYPES.keys()):

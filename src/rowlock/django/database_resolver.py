@@ -34,7 +34,8 @@ class DatabaseResolver(Databases):
     def current(self) -> DjangoDatabase:
         """Return the database that Django's settings name now. Raises `SettingsError` and `UnsupportedDatabase`."""
         config = get_config()
-        alias, is_test = config.database_alias(), in_test_environment()
+        alias = config.database_alias()
+        is_test = in_test_environment()
         entries: Any = connections.settings
         identity = (alias, entries[alias]["NAME"], is_test, self.has_host)
         if identity not in self._by_identity:

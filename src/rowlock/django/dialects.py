@@ -245,7 +245,8 @@ class MySQL(Vendor):
 
     @override
     def in_transaction(self, wrapper: Any, has_raised: bool) -> bool:
-        raw, watch = wrapper.connection, watch_of(wrapper)
+        raw = wrapper.connection
+        watch = watch_of(wrapper)
         may_have_begun, watch.may_have_begun = watch.may_have_begun, False
         # The watch doesn't see `callproc`, and a procedure that fails leaves its transaction open.
         if not (may_have_begun or has_raised) and self.autocommits(raw):

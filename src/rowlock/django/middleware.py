@@ -87,7 +87,8 @@ def _roll_back(depths: Mapping[str, int], has_raised: bool) -> TransactionMisuse
 
 def _end_manual_transaction(wrapper: Any, has_raised: bool) -> bool:
     """Close a connection that is in a transaction or has autocommit off. Return whether it was in a transaction."""
-    raw, vendor = wrapper.connection, VENDORS.get(wrapper.vendor)
+    raw = wrapper.connection
+    vendor = VENDORS.get(wrapper.vendor)
     if raw is None or vendor is None or not wrapper.settings_dict["AUTOCOMMIT"]:
         return False
     is_open = False

@@ -75,7 +75,8 @@ def discover() -> dict[str, str]:
 
 def is_discoverable(task: Any) -> bool:
     """Return whether a worker is known to import the task."""
-    module, roots = task.func.__module__, [name for name, _ in _roots()]
+    module = task.func.__module__
+    roots = [name for name, _ in _roots()]
     below = [module.removeprefix(root).split(".")[1:] for root in roots if f"{module}.".startswith(f"{root}.")]
     if task.module_path in _loaded_by_setup or any(all(map(_can_have_tasks, names)) for names in below):
         return True

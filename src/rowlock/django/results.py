@@ -96,7 +96,8 @@ def _arguments(task_job: TaskJob, fingerprint: str, payload: bytes, db: Database
     def collect(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
         return args, kwargs
 
-    job, parameters = task_job.job, task_job.job._definition.parameters
+    job = task_job.job
+    parameters = task_job.job._definition.parameters
     try:
         is_known = job._definition.knows(fingerprint, db.payload_schemas)
         return parameters.call(

@@ -89,7 +89,8 @@ class TaskRunner:
         if ctx.attempt > 1:  # only a retry has earlier errors to read
             result = self._app.task_result(ctx.id)
         else:
-            info, now = CallInfo.read(ctx.headers), self._app.database.clock.host_now()
+            info = CallInfo.read(ctx.headers)
+            now = self._app.database.clock.host_now()
             result = task_job.result(
                 ctx.id,
                 ctx.queue,

@@ -37,7 +37,8 @@ def drain(limit: int = MAX_LIMIT, *, task: Any = None, schedules: bool = True, a
         BaseException: The first exception of a task, after all due tasks have run.
         KitError: This isn't called by a test.
     """
-    app, db = get_app(), _database()
+    app = get_app()
+    db = _database()
     app.load_tasks()
     run = Drain(app, db)
     attempts = run.run(limit, None if task is None else _job_of(task), schedules=schedules)

@@ -44,7 +44,8 @@ class AtomicTransaction(HandlerTransaction):
 
     @override
     def _prepare_session(self) -> None:
-        watch, connector = watch_of(self._wrapper), self.db.dialect.connector
+        watch = watch_of(self._wrapper)
+        connector = self.db.dialect.connector
         if watch.initial is None or self.db.pooler:
             watch.initial = connector.session_state(self.sync)
         self.sync.info[INITIAL_STATE] = watch.initial
@@ -73,7 +74,8 @@ class AtomicTransaction(HandlerTransaction):
         driver_error: Any = self._wrapper.Database.Error
         # Check the whole exception chain, because Django's reconnect error can hide a failed commit's error.
         chain: list[Any] = [each for each in causes(error) if isinstance(each, driver_error)]
-        errors, is_disconnected = self.db.dialect.errors, False
+        errors = self.db.dialect.errors
+        is_disconnected = False
         for cause in chain:
             wrapped = DBAPIError.instance(None, None, cause, driver_error)
             code = errors.code(wrapped)

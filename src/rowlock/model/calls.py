@@ -31,7 +31,9 @@ def shared_connection(
             )
         if call.job is job and call._call_options is options:
             continue  # the checks below have passed for the previous call
-        job, options, first = call.job, call._call_options, calls[0].job
+        job = call.job
+        options = call._call_options
+        first = calls[0].job
         if declared.get(job.name) is not job:
             raise ArgumentError(
                 f"{who}: job {job.name!r} belongs to another application. Use that application to enqueue it."

@@ -188,7 +188,8 @@ class EnqueueRequest(msgspec.Struct, gc=False, kw_only=True):
         if self.expires is None or (enqueued_at is None and isinstance(self.expires, int) != (self.run_at is None)):
             return
         start = enqueued_at or EARLIEST
-        due_at, expires_at = self.run_at or start + timedelta(milliseconds=self.delay_ms or 0), self.expires_at(start)
+        due_at = self.run_at or start + timedelta(milliseconds=self.delay_ms or 0)
+        expires_at = self.expires_at(start)
         if due_at > start and expires_at is not None and expires_at <= due_at:
             option = "run_at" if self.run_at else "debounce" if self.debounce_ms else "delay"
             raise ArgumentError(
@@ -258,7 +259,8 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
 
 def _read_times(options: Mapping[str, object]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    run_at, delay = options.get("run_at"), options.get("delay")
+    run_at = options.get("run_at")
+    delay = options.get("delay")
     if run_at is not None and delay is not None:
         raise ArgumentError("Pass either run_at or delay, not both.")
     if run_at is not None:
@@ -272,7 +274,8 @@ def _read_times(options: Mapping[str, object]) -> dict[str, Any]:
 
 
 def _read_debounce(options: Mapping[str, object]) -> dict[str, Any]:
-    debounce, longest = options.get("debounce"), options.get("debounce_max")
+    debounce = options.get("debounce")
+    longest = options.get("debounce_max")
     if debounce is None:
         if longest is not None:
             raise ArgumentError('debounce_max needs debounce. Add it, for example debounce="5s".')

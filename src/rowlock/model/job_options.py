@@ -104,7 +104,8 @@ class AttemptLimits(NamedTuple):
     @classmethod
     def read(cls, options: Mapping[str, object], where: str) -> AttemptLimits:
         """Validate `max_attempts` and `timeout`. An explicit None is rejected, because it looks like "no limit"."""
-        attempts, timeout = options.get("max_attempts", ...), options.get("timeout", ...)
+        attempts = options.get("max_attempts", ...)
+        timeout = options.get("timeout", ...)
         return cls(
             None if attempts is ... else check_int(attempts, what=f"{where}: max_attempts", low=1, high=MAX_ATTEMPTS),
             None

@@ -16,7 +16,8 @@ from rowlock.model.validation import KEY_BYTES, check_int, check_span, check_tex
 CONCURRENCY_MAX = 10_000
 RATE_MAX = 1_000_000
 NAME_MAX = 128
-EVERY_MIN, EVERY_MAX = timedelta(seconds=1), timedelta(days=366)
+EVERY_MIN = timedelta(seconds=1)
+EVERY_MAX = timedelta(days=366)
 _FIELD = re.compile(r"\{([^{}]*)\}")
 
 

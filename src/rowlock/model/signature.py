@@ -131,7 +131,8 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
     function = inspect.unwrap(handler) if callable(handler) else handler
     instead = "Use a plain function in a module."
     if isinstance(handler, functools.partial):
-        what, instead = "a functools.partial", "Write a function that calls it."
+        what = "a functools.partial"
+        instead = "Write a function that calls it."
     elif isinstance(handler, types.MethodType | staticmethod | classmethod):
         what = "a method"
     elif not isinstance(function, types.FunctionType):
@@ -141,7 +142,8 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
     elif (owner := function.__qualname__.rpartition(".")[0]) and not owner.endswith("<locals>"):
         what = f"the method {function.__qualname__}"
     elif any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (handler, function)):
-        what, instead = "a generator", "Nothing would iterate it, so write a function without yield."
+        what = "a generator"
+        instead = "Nothing would iterate it, so write a function without yield."
     elif inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(handler):
         what = "a sync wrapper around an async function"
         instead = (

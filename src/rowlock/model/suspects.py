@@ -49,7 +49,8 @@ class Admit(Enum):
 
     def among(self, records: Iterable[R], suspicion_of: Callable[[R], int]) -> list[R]:
         """Return the records that the claim may take, in order."""
-        left, kept = self, list[R]()
+        left = self
+        kept = list[R]()
         for record in records:
             if not (level := suspicion_of(record)):
                 kept.append(record)

@@ -163,7 +163,8 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
     else:
         # The application's creator or listener raised the error, perhaps because a token service is down. Hide the
         # message, which may contain credentials.
-        look_at, reason = None, "raised by the engine's creator or listener"
+        look_at = None
+        reason = "raised by the engine's creator or listener"
     options = (value for name, values in db.url.normalized_query.items() if is_secret_option(name) for value in values)
     for secret in filter(None, (db.url.password, *options)):
         reason = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", reason)
@@ -292,7 +293,8 @@ def where(db: SqlContext) -> str:
 
 def address(url: URL, schema: str | None) -> str:
     """Return a URL's address for a message, without user and password."""
-    hosts, ports = listed(url, "host"), listed(url, "port")
+    hosts = listed(url, "host")
+    ports = listed(url, "port")
     if len(hosts) == len(ports):
         hosts = [
             f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in zip(hosts, ports, strict=True)

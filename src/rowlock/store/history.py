@@ -62,7 +62,8 @@ class Counters(NamedTuple):
     def of(cls, numbers: Iterable[int]) -> Counters:
         """Return the counters that have these `numbers`. The bins may be missing."""
         succeeded, failed, runs, run_us, claims, wait_ms, *bins = numbers
-        run_bins, wait_bins = tuple(bins[:BINS]) or _NO_BINS, tuple(bins[BINS:]) or _NO_BINS
+        run_bins = tuple(bins[:BINS]) or _NO_BINS
+        wait_bins = tuple(bins[BINS:]) or _NO_BINS
         return cls(succeeded, failed, runs, run_us, claims, wait_ms, run_bins, wait_bins)
 
     @property
@@ -140,7 +141,8 @@ def add(
         values: list[str] = []
         params: dict[str, Any] = {}
         for n, (id, (width, queue, job)) in enumerate(part):
-            numbers, start = ", ".join(map(str, new[queue, job].numbers)), bucket_start(at, width)
+            numbers = ", ".join(map(str, new[queue, job].numbers))
+            start = bucket_start(at, width)
             values.append(f"({id}, :at{n}, {width // MINUTE}, :expires{n}, :queue{n}, :job{n}, {numbers})")
             params |= {f"at{n}": db.dialect.to_db(start), f"expires{n}": db.dialect.to_db(start + KEPT[width])}
             params |= {f"queue{n}": queue, f"job{n}": job}
@@ -159,7 +161,8 @@ def history(
     bins: bool = False,
 ) -> dict[datetime, Counters]:
     """Return the counters of a period by bucket start, oldest first, without gaps. Percentiles need the `bins`."""
-    starts, c = _starts(conn, db, period), schema.history.c
+    starts = _starts(conn, db, period)
+    c = schema.history.c
     sums = _sums(starts, period.width, queue, job, bins=bins).add_columns(c.at).group_by(c.at)
     found = {at: Counters.of(map(int, numbers)) for *numbers, at in fetch(conn, sums)}
     return {at: found.get(at, Counters()) for at in starts}
@@ -190,7 +193,8 @@ def totals(
 
 def attempts_by_job(conn: Connection, db: SqlContext, period: Period) -> dict[str, Counters]:
     """Return the sums of a period over all queues, for each job or subscription that had an attempt."""
-    job, sums = schema.history.c.job, _sums(_starts(conn, db, period), period.width, None, None, bins=False)
+    job = schema.history.c.job
+    sums = _sums(_starts(conn, db, period), period.width, None, None, bins=False)
     return {name: Counters.of(map(int, numbers)) for *numbers, name in fetch(conn, sums.add_columns(job).group_by(job))}
 
 
@@ -200,7 +204,8 @@ def _starts(conn: Connection, db: SqlContext, period: Period) -> list[datetime]:
 
 
 def _sums(starts: list[datetime], width: timedelta, queue: str | None, job: str | None, *, bins: bool) -> Select[Any]:
-    c, columns = schema.history.c, COLUMNS if bins else _TOTALS
+    c = schema.history.c
+    columns = COLUMNS if bins else _TOTALS
     names = [column == value for column, value in ((c.queue, queue), (c.job, job)) if value is not None]
     return select(*(func.sum(c[name]).label(name) for name in columns)).where(
         c.id >= _first_id(starts[0], width), c.id < _first_id(starts[-1] + width, width), *names, _readable(columns)

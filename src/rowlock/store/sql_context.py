@@ -95,7 +95,8 @@ class SqlContext:
         """For each queue, the monotonic time until which polls skip wait lists, because the last poll found none."""
         self.skip_limit_lock_until = 0.0
         """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
-        self.trust, self.round_trip = Trust(), RoundTrip()
+        self.trust = Trust()
+        self.round_trip = RoundTrip()
         self.notify_throttle = NotifyThrottle()
 
     @property
@@ -121,7 +122,9 @@ class SqlContext:
     def share_connections(self, other: SqlContext) -> None:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""
         self._tenants.add(other)
-        other.main, other.trust, other.round_trip = self, self.trust, self.round_trip
+        other.main = self
+        other.trust = self.trust
+        other.round_trip = self.round_trip
         other.use_server_dialect(self.dialect)
 
     def use_server_dialect(self, dialect: Dialect) -> None:

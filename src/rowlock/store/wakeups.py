@@ -73,7 +73,8 @@ class NotifyThrottle:
     def __init__(self) -> None:
         self._traffic: defaultdict[tuple[str, bool], _Traffic] = defaultdict(_Traffic)
         """By queue, and whether the inserts are in autocommit."""
-        self._others, self._last_id = 0, inf
+        self._others = 0
+        self._last_id = inf
 
     def inserted(self, ids: Sequence[int]) -> None:
         """Count the jobs of other processes, by the ids that this one has skipped. They add to a burst.
@@ -93,7 +94,8 @@ class NotifyThrottle:
         """
         if len(self._traffic) > MAX_QUEUES:
             self._traffic.clear()
-        now, allowed = monotonic(), list[str]()
+        now = monotonic()
+        allowed = list[str]()
         traffic = {queue: self._traffic[queue, autocommit] for queue in queues}
         for queue, each in traffic.items():
             if each.level < BURST or now - each.sent_at >= BURST_GAP_S:
@@ -104,6 +106,7 @@ class NotifyThrottle:
         for queue, each in traffic.items():
             level = min(each.level + 1 + self._others - each.others, MAX_LEVEL)
             each.level = max(level - max(now - each.seen_at, 0) / GAP_S, 1)
-            each.others, each.seen_at = self._others, monotonic()
+            each.seen_at = monotonic()
+            each.others = self._others
             if queue in allowed:
                 each.sent_at = each.seen_at

@@ -99,7 +99,8 @@ def write_end(conn: Connection, db: SqlContext, names: Collection[str]) -> None:
 
 def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     """Return the live workers, and those whose heartbeats stopped within the last hour."""
-    now, c = database_now(conn, db), schema.worker.c
+    now = database_now(conn, db)
+    c = schema.worker.c
     rows = _rows(conn, db, select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
     found = ROW_FORMAT.read(db, rows)
     hint = db.dialect.index_hints.by_state.get("running", "")

@@ -265,12 +265,15 @@ class TestApp:
             self._open = live.real(case, ending)
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
-            self._draining, self._running_attempts.uses_clock = True, False
+            self._draining = True
+            self._running_attempts.uses_clock = False
             try:
                 with live.worker(app_view_of(self._open, self._running_attempts), seconds):
                     yield
             finally:
-                self._open, self._draining, self._running_attempts.uses_clock = case, False, True
+                self._open = case
+                self._draining = False
+                self._running_attempts.uses_clock = True
                 self._keep_failures()
 
     def sweep(self) -> SweepReport:
@@ -369,7 +372,8 @@ class TestApp:
         Raises:
             AssertionError: Too few or too many match. The message shows the closest jobs.
         """
-        db, wanted = self._of(job), finding.wanted(job, where, key, queue, state)
+        db = self._of(job)
+        wanted = finding.wanted(job, where, key, queue, state)
         found = finding.of_job(db, job)
         matches = [record for record in found if not wanted.differences(record)]
         if len(matches) == count or (count is None and matches):
@@ -397,7 +401,8 @@ class TestApp:
         Raises:
             AssertionError: A job matches.
         """
-        db, wanted = self._of(job), finding.wanted(job, where, key, queue, state)
+        db = self._of(job)
+        wanted = finding.wanted(job, where, key, queue, state)
         matches = [record for record in finding.of_job(db, job) if not wanted.differences(record)]
         if matches:
             raise AssertionError(asserts.unwanted(job, wanted, matches, self.now))

@@ -103,10 +103,12 @@ class Crashes:
             except StopIteration as end:
                 return end.value
             try:
-                step, value = handling.send, (yield waits_for)
+                value = yield waits_for
+                step = handling.send
                 self._pass("after an await", again=False)
             except BaseException as error:  # noqa: BLE001 - forward cancellations, too
-                step, value = handling.throw, error
+                step = handling.throw
+                value = error
 
     def _pass(self, what: str, *, again: bool = True) -> None:
         """Raise `Crash` if this is the chosen crash point. With `again`, also raise after an earlier crash."""
@@ -127,7 +129,8 @@ class Crashes:
         """Count each statement and each commit of the handler, on every engine."""
 
         def statement(conn: Connection, _cursor: Any, text: str, *_: Any) -> None:
-            attempt, own = _attempt.get(), open_here()
+            attempt = _attempt.get()
+            own = open_here()
             if attempt is not None and not conn.dialect.is_async and (own is None or own.sync is not conn):
                 attempt.connections.add(conn)
             self._pass(f"before {' '.join(text.split())[:60]}")

@@ -294,7 +294,8 @@ def make_databases(
             # Use a SQLite file if the schema would be outside the test database, as on MySQL.
             is_inside = main.dialect.catalog.test_schema(main.url, tenant) == tenant
             db = make(tenant_name(name, tenant), targets.get(name) if is_inside else None, tenant)
-            db.declared_name, db.tenant = name, tenant
+            db.declared_name = name
+            db.tenant = tenant
     return MappingProxyType(attach_telemetry(made))
 
 

@@ -47,7 +47,8 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
         t = _case_of(job, stack)
         id_ = job.enqueue_many([input])[0].id
         restores = [stack.enter_context(snapshot(engine, schemas)) for engine, schemas in _schemas_by_engine(t)]
-        clean, points = Crashes(job), list[str]()
+        clean = Crashes(job)
+        points = list[str]()
         expected = _run(t, job, id_, clean, observe)
         if expected[0] is not State.SUCCEEDED:
             raise KitError(f"Job {job.name!r} is {expected[0]} even without a crash. Fix that first.")

@@ -32,8 +32,11 @@ class _LiveDatabase(Database):
 
     def __init__(self, db: Database) -> None:
         super().__init__(db.name, db.target, features=db.features, schema=db.schema)
-        self.declared_name, self.tenant, self.configured_schema = db.declared_name, db.tenant, db.configured_schema
-        self.discarded, self.warned = db.discarded, db.warned
+        self.declared_name = db.declared_name
+        self.tenant = db.tenant
+        self.configured_schema = db.configured_schema
+        self.discarded = db.discarded
+        self.warned = db.warned
 
 
 def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:

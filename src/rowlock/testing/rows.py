@@ -31,7 +31,8 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
 
     Raises `KitError` for a table that lacks a column, or if there is no table for its dead letter.
     """
-    queue, dead = _queue(db, subscription), subscription.dead_letter
+    queue = _queue(db, subscription)
+    dead = subscription.dead_letter
     if not sa.inspect(conn).has_table(queue.table.name, schema=conn.schema_for_object(queue.table)):
         return False
     tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]

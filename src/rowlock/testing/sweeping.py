@@ -18,7 +18,8 @@ OWNER = "test case"
 
 async def sweep(app: CaseAppView) -> SweepReport:
     """Sweep every database until nothing is due."""
-    total, events = SweepReport(), Events(app._hooks)
+    total = SweepReport()
+    events = Events(app._hooks)
     for db in app.databases.values():
         health = ServiceHealth(Outage(db, events), Beat("sweeper"))
         sweeper = Sweeper(app, db, health, events, blocking=_run_inline, token=OWNER, paced=False)

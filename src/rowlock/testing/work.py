@@ -100,7 +100,8 @@ class RunningAttempts:
         One renewal simulates all renewals in the skipped time. Unlike in a worker, renewal continues past the grace
         period (`overrun`), because no other worker uses the test's records.
         """
-        attempt, db = running.attempt, running.attempt.owner.db
+        attempt = running.attempt
+        db = running.attempt.owner.db
         if (leases := _leases(attempt)) is None:
             return []
         # A handler that blocks all other writers also blocks lease renewal. Its lease covers its timeout instead.

@@ -65,7 +65,8 @@ def all_charts(history: History) -> list[Chart]:
 
 
 def _time_bar(percentile: Callable[[int], timedelta | None]) -> Bar:
-    median, p95 = percentile(50), percentile(95)
+    median = percentile(50)
+    p95 = percentile(95)
     if median is None or p95 is None:
         return Bar("", 0, 0)
     normal = max(median, timedelta.resolution).total_seconds()  # a time of zero gets a bar, too

@@ -136,7 +136,8 @@ class _Dashboard:
             Route("/logout", self._logout, methods=["POST"]),
         ]
         for path, (show, do) in shown.items():
-            endpoint, methods = self._endpoint(path, show, do), ["GET"] if do is None else ["GET", "POST"]
+            endpoint = self._endpoint(path, show, do)
+            methods = ["GET"] if do is None else ["GET", "POST"]
             routes += [Route(prefix + path, endpoint, methods=methods) for prefix in ("", "/in/{database}")]
         guard = self._authorize
         hidden = [Middleware(_UnderPath, path=guard.path)] if isinstance(guard, TokenGuard) else []
@@ -245,14 +246,16 @@ class _Dashboard:
         return RedirectResponse(f"{page.base}/login?{query}", 303)  # all databases share one login
 
     async def _login(self, request: Request) -> Response:
-        guard, page = self._authorize, PageContext(self._views, request)
+        guard = self._authorize
+        page = PageContext(self._views, request)
         if not isinstance(guard, PasswordGuard):
             raise HTTPException(404, "This dashboard has no login of its own.")
         then = "/" + request.query_params.get("then", "").lstrip("/\\")  # prevents an open redirect
         if request.method != "POST":
             return page.render("login.html", then=then, wrong=None)
         form = await _form_of(request, LOGIN_FORM_BYTES)
-        name, password = form.get("name", [""])[0].strip()[:60], form.get("password", [""])[0]
+        name = form.get("name", [""])[0].strip()[:60]
+        password = form.get("password", [""])[0]
         if not name:
             return page.render("login.html", 400, then=then, wrong="Enter your name, too. The audit log records it.")
         try:
@@ -310,9 +313,11 @@ async def _form_of(request: Request, max_bytes: int) -> dict[str, list[str]]:
 
 def _with_whole_path(scope: Scope) -> Scope:
     """Restore the path and `root_path` after a mount that cuts its prefix off and appends a slash, as Litestar's."""
-    path, root = scope["path"], scope.get("root_path", "").rstrip("/")
+    path = scope["path"]
+    root = scope.get("root_path", "").rstrip("/")
     raw = (scope.get("raw_path") or b"").partition(b"?")[0]  # some test clients leave the query in it
-    sent, own = unquote(raw or path), path.rstrip("/")
+    sent = unquote(raw or path)
+    own = path.rstrip("/")
     if sent == path or not sent.rstrip("/").endswith(own) or (root and f"{path}/".startswith(f"{root}/")):
         return scope
     whole = "/" + (sent if f"{sent}/".startswith(f"{root}/") else root + sent).lstrip("/")  # "//" would name a host

@@ -34,7 +34,8 @@ def refusal_if_too_large(scope: Scope) -> Response | None:
 
 def check_request(request: Request) -> None:
     """Raise HTTPException for a request that no route could handle."""
-    path, query = request.scope["path"], request.scope["query_string"]
+    path = request.scope["path"]
+    query = request.scope["query_string"]
     try:
         urlsplit(f"//{request.headers.get('host', '')}")
     except ValueError:

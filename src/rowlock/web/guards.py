@@ -24,7 +24,9 @@ from rowlock.store.connections.registry import pick
 from rowlock.web.throttle import PER_CLIENT, Throttle, address_limits, addresses
 from rowlock.worker.setup.application import AppView
 
-LOGIN, DEVICE, TOKEN = "rowlock_login", "rowlock_device", "rowlock_token"
+LOGIN = "rowlock_login"
+DEVICE = "rowlock_device"
+TOKEN = "rowlock_token"  # noqa: S105 - the name of a cookie
 MAX_AGE_S = {LOGIN: 7 * 86_400, DEVICE: 365 * 86_400}
 
 
@@ -169,7 +171,8 @@ def check_sender(request: Request, token: str) -> None:
 
     Raises HTTPException.
     """
-    site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+    site = request.headers.get("sec-fetch-site")
+    origin = request.headers.get("origin")
     # Fall back to Origin, because Sec-Fetch-Site is missing in old browsers and over plain HTTP.
     if site is None and origin is not None and origin.partition("://")[2] != request.headers.get("host"):
         raise HTTPException(

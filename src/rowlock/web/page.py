@@ -57,9 +57,11 @@ class Views:
         self.app = app
         self.environment = environment
         self.can_log_out = can_log_out
-        self.jobs, self.queues = StoredJobs(app), Queues(app)
+        self.jobs = StoredJobs(app)
+        self.queues = Queues(app)
         self.schedules = Schedules(app)
-        self.limits, self.workers = Limits(app), Workers(app)
+        self.limits = Limits(app)
+        self.workers = Workers(app)
         self.status = StatusCache(app)
 
 

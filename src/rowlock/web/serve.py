@@ -36,7 +36,9 @@ def serve(app: AppView) -> None:
     from rowlock.web.guards import TokenGuard, is_loopback
     from rowlock.web.protocol import BACKLOG, DeadlineProtocol
 
-    host, port, password = app.settings.web.host, app.settings.web.port, app.settings.web.password
+    host = app.settings.web.host
+    port = app.settings.web.port
+    password = app.settings.web.password
     if password is not None:
         password.resolve()
     elif not is_loopback(host):

@@ -57,4 +57,5 @@ class StatusCache:
     def _refresh(self) -> None:
         started = monotonic()
         self._status = status(self._app, None, MAX_WAIT, MAX_CHECKED, MAX_ROWS)
-        self._started_at, self._refreshed_at = started, monotonic()
+        self._refreshed_at = monotonic()
+        self._started_at = started

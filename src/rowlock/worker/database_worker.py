@@ -129,8 +129,13 @@ class DatabaseWorker:
         self.renewal_services += services.renewal
 
     def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
-        db, resources, registry, health = self.db, self._resources, self.registry, self._health
-        settings, poll_s, lease_s = app.settings.job, self._poll_s, registry.shortest_lease_s
+        db = self.db
+        resources = self._resources
+        registry = self.registry
+        health = self._health
+        settings = app.settings.job
+        poll_s = self._poll_s
+        lease_s = registry.shortest_lease_s
         sources = {queue: JobLeases(registry.source(queue)) for queue in queues}
         split: dict[str, tuple[JobLeases, ...]] = {}
 
@@ -201,11 +206,14 @@ class DatabaseWorker:
         self._share_polls(announcer, settler, renewal)
 
     def _share_polls(self, announcer: Announcer, settler: Settler, renewal: RenewedLeases) -> None:
-        db, health, poll_s = self.db, self._health, self._poll_s
+        db = self.db
+        health = self._health
+        poll_s = self._poll_s
         services = [*self._serving, *self._pollers, *self.producers]
         if not self._rests:
             self._pollers.append(shared := Poller(db, health("poller"), services, poll_s=poll_s))
-            self._shared_poller, self._group.is_slow = shared, shared.is_late
+            self._shared_poller = shared
+            self._group.is_slow = shared.is_late
             return
         group = self._group
         poller = TenantPoller(db, health("poller"), services, poll_s=poll_s, schemas=len(group.tenants))

@@ -285,7 +285,8 @@ class KnownVersions(Mapping[JobVersion, Known]):
         job = self._jobs[version.job]
         if not job._definition.knows(version.fingerprint, self._db.payload_schemas):
             raise KeyError(version)
-        settings, db = self._settings, self._db
+        settings = self._settings
+        db = self._db
         is_fixed = job._definition.has_handler and given_lease(job, settings) and must_cover_timeout(job, settings, db)
         lease_ms = whole_ms(lease_of(job, settings, db)) if is_fixed else None
         return Known(

@@ -264,7 +264,9 @@ class Settler(Service):
     def _take_deferred(self) -> list[Entry]:
         if self._defer_timer is not None:
             self._defer_timer.cancel()
-        entries, self._deferred, self._defer_timer = list(self._deferred.values()), {}, None
+        entries = list(self._deferred.values())
+        self._deferred = {}
+        self._defer_timer = None
         return entries
 
     def _stop_deferring(self) -> None:
@@ -305,7 +307,8 @@ class Settler(Service):
 
     async def _settle_one(self, entry: Entry) -> None:
         """Wait for the row's lock on a connection of its own."""
-        token, pauses = entry.settlement.token, Pauses()
+        token = entry.settlement.token
+        pauses = Pauses()
         while True:
             try:
                 settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._in_doubt)

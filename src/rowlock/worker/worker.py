@@ -165,7 +165,8 @@ class Worker:
         `on_stuck` is called when the worker can't continue. A handler process is replaced at `max_memory_mb`.
         `owns_loop` is False on the application's event loop, whose task factory stays untouched.
         """
-        self._on_stuck, self._owns_loop = on_stuck, owns_loop
+        self._on_stuck = on_stuck
+        self._owns_loop = owns_loop
         for db in self._app.databases.values():
             await db.close_pool(Use.CALLS)  # the startup checks have used it, and handlers may never do so
         self.acquire_locks()
@@ -213,7 +214,8 @@ class Worker:
             await asyncio.sleep(IDLE_CHECK_S)
 
     async def _is_idle(self) -> bool:
-        workers, claims = self.database_workers, self._app._meter.totals()[0]
+        workers = self.database_workers
+        claims = self._app._meter.totals()[0]
         if any(each.is_busy for each in workers) or await self._has_due_work():
             return False
         # The last job may have ended a batch or woken a parent, and a schedule may have missed runs.

@@ -83,10 +83,12 @@ def audit_page(
 
     A telemetry database has the entries of all databases. If `is_narrowed`, only those of the scope are returned.
     """
-    first, by = next(iter(scope.databases.values())), checked_by(by)
+    first = next(iter(scope.databases.values()))
+    by = checked_by(by)
     home = first.telemetry or first
     logs = Scope([home]) if home.name == TELEMETRY else scope
-    cursor, only = Cursor(logs, after), scope.databases if is_narrowed and logs is not scope else None
+    cursor = Cursor(logs, after)
+    only = scope.databases if is_narrowed and logs is not scope else None
     pages = logs.read(
         lambda conn, db: audit.list_(
             conn, db, action=action, by=by, limit=limit, after=cursor.after[db.name], databases=only
@@ -99,7 +101,8 @@ def audit_page(
 
 def time_shares(scope: Scope, seconds: float) -> Callable[[], float]:
     """Return a function that gives the next schema its share of a time limit, including what others have left."""
-    deadline, left = monotonic() + seconds, len(scope.databases) + 1
+    deadline = monotonic() + seconds
+    left = len(scope.databases) + 1
 
     def share() -> float:
         nonlocal left

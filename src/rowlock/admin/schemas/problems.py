@@ -57,7 +57,8 @@ def _of_failures(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
 
 def _likewise(worst: Problem, same: Sequence[Problem], schemas: tuple[str, ...]) -> Problem:
     """Describe the worst case, because the numbers and ids of a summary belong to one schema."""
-    count, command = sum(each.count for each in same), worst.command
+    count = sum(each.count for each in same)
+    command = worst.command
     if not count and all(each.summary == worst.summary for each in same):
         summary = f"{worst.summary} in {len(schemas):,} schemas"
     else:

@@ -86,9 +86,11 @@ def shared_failures(
     """Return the sum of each group, latest first. A group starts with the schema that has its `latest` job."""
     sums: list[SharedFailure] = []
     for group, record in zip(groups, latest, strict=True):
-        newest, count = group[0][1], sum(each.count for _, each in group)
+        newest = group[0][1]
+        count = sum(each.count for _, each in group)
         first = min((each.first for _, each in group if each.first), default=None)
-        cause, schemas = FAILURE_KEY(newest), tuple(name for name, _ in group)
+        cause = FAILURE_KEY(newest)
+        schemas = tuple(name for name, _ in group)
         compensated = sum(each.compensated for _, each in group)
         sums.append(SharedFailure(*cause, count, first, newest.last, record, compensated, schemas))
     return sorted(sums, key=_failed_at, reverse=True)

@@ -52,7 +52,8 @@ def callback_of(then: object) -> Call:
 
 def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     """Insert a batch, and return its id. The callback `then` is stored with its current options."""
-    job, parameters = then.job, then.job._definition.parameters
+    job = then.job
+    parameters = then.job._definition.parameters
     templates: dict[Any, str] = {}
     values: dict[str, Any] = {}
     if parameters.first == parameters.late:
@@ -90,7 +91,8 @@ ROW_FORMAT = RowFormat(_c.id, _decode, select(schema.batch).where(_c.ended_at.is
 
 
 def _request(callback: _Callback, ended: BatchEnded) -> EnqueueRequest:
-    request, counts = callback.request, asdict(ended)
+    request = callback.request
+    counts = asdict(ended)
     if callback.ended_parameter is not None:
         arguments = msgspec.json.decode(request.payload) | {callback.ended_parameter: counts}
         request = msgspec.structs.replace(request, payload=msgspec.json.encode(arguments).decode())

@@ -25,7 +25,8 @@ LONGEST_PAUSE_S = 5.0
 """The interval between two pages of the scan. It covers locked batches, and workers that died after a settlement."""
 SMALL_BATCH = 10
 """A batch is checked without a gap, until the worker has settled this many of its jobs since the scan's last page."""
-SHORTEST_GAP_S, LONGEST_GAP_S = 0.02, 1.0
+SHORTEST_GAP_S = 0.02
+LONGEST_GAP_S = 1.0
 IDLE_FACTOR = 4
 """The gap between two checks of a large batch is this many times as long as the first took, within the bounds."""
 
@@ -112,7 +113,9 @@ class BatchFinalizer(Service):
     def _take_settled(self) -> list[int]:
         if self._soon is not None:
             self._soon.cancel()
-        settled, self._settled, self._soon = sorted(self._settled), set(), None
+        settled = sorted(self._settled)
+        self._settled = set()
+        self._soon = None
         return settled
 
     async def _check(self, settled: list[int]) -> None:

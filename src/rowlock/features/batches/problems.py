@@ -54,7 +54,8 @@ SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w
 
 
 def _problem(db: SqlContext, batches: Sequence[Any], why: str, advice: str) -> Problem:
-    first, callback = batches[0].id, as_str(batches[0].job)
+    first = batches[0].id
+    callback = as_str(batches[0].job)
     others = f" and {counted(len(batches) - 1, 'other')} are" if len(batches) > 1 else " is"
     command = ("batches", "show", str(first), *db.database_option)
     summary = f"Batch {first} (callback {callback}){others} still open {why}"

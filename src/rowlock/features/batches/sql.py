@@ -281,7 +281,8 @@ def _adopt_children(conn: Connection, id: int) -> bool:
 
     Through deduplication, a job can belong to several batches, but its `ctx.batch` is only the first batch.
     """
-    c, other = schema.batch_job.c, schema.batch_job.alias().c
+    c = schema.batch_job.c
+    other = schema.batch_job.alias().c
     sharing = select(other.batch_id).distinct().where(c.batch_id == id, other.job_id == c.job_id, other.batch_id != id)
     others = conn.execute(sharing).scalars().all()
     if not others:
@@ -291,7 +292,8 @@ def _adopt_children(conn: Connection, id: int) -> bool:
         for row in conn.execute(select(schema.batch_job).where(c.batch_id == batch, c.added_by_id.is_not(None))):
             children.setdefault(row.added_by_id, []).append(row)
     members = set(conn.execute(select(c.job_id).where(c.batch_id == id)).scalars())
-    parents, new = list(members), list[dict[str, Any]]()
+    parents = list(members)
+    new = list[dict[str, Any]]()
     while parents:
         for child in children.get(parents.pop(), ()):
             if child.job_id not in members:
@@ -428,7 +430,8 @@ def of_record(conn: Connection, _db: SqlContext, record: int, limit: int) -> lis
 
 def open_of(conn: Connection, record: int, limit: int) -> list[int]:
     """Return the first open batches that a job belongs to."""
-    batch, member = schema.batch.c, schema.batch_job.c
+    batch = schema.batch.c
+    member = schema.batch_job.c
     wanted = select(batch.id).join(schema.batch_job, member.batch_id == batch.id).order_by(batch.id).limit(limit)
     return list(conn.execute(wanted.where(member.job_id == record, batch.ended_at.is_(None))).scalars())
 

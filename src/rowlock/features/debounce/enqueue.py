@@ -40,7 +40,8 @@ class AppendCalls:
 
     def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
         """Append the last call of each key, and hide new jobs from claims."""
-        db, now = self._db, database_now(conn, self._db)
+        db = self._db
+        now = database_now(conn, self._db)
         results = {id(request): enqueued for request, enqueued in jobs}
         calls = [(DebouncedCall.of(job, each, enqueued_at=now), results[id(each)]) for job, each in self._last.values()]
         rows = [self._row(call, enqueued) for call, enqueued in calls]

@@ -46,8 +46,11 @@ class Merge:
     def __init__(
         self, conn: Connection, db: SqlContext, now: datetime, *, release: bool = False, promote: bool = False
     ) -> None:
-        self._conn, self._db, self._now = conn, db, now
-        self._release, self._promote = release, promote
+        self._conn = conn
+        self._db = db
+        self._now = now
+        self._release = release
+        self._promote = promote
         self._seen: set[int] = set()
         self._obsolete: list[int] = []
         self._unreadable: list[Any] = []
@@ -145,7 +148,9 @@ class Merge:
             self._keep(burst, CallStatus.SUCCESSOR, waits_for_id=active.id, job_id=None, check_at=None)
 
     def _enqueue(self, burst: _Burst) -> None:
-        conn, db, call = self._conn, self._db, burst.call
+        conn = self._conn
+        db = self._db
+        call = burst.call
         if not self._promote:
             self.promotable.add(sql.key_hash(call.key))
         else:

@@ -23,7 +23,9 @@ NEEDS_ATTENTION_AFTER = timedelta(days=1)
 
 def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[Problem]:
     """Report the jobs without `debounce_max` that later calls have postponed by more than `max_wait`."""
-    call, job, now = schema.debounce.c, schema.job.c, database_now(conn, db)
+    call = schema.debounce.c
+    job = schema.job.c
+    now = database_now(conn, db)
     oldest = select(call.id, call.job_id).where(call.job_id.is_not(None)).order_by(call.job_id).limit(MAX_CHECKED)
     calls = oldest.subquery()
     waiting = select(calls.c.id, calls.c.job_id, job.job, job.state, job.created_at, job.run_at)

@@ -177,7 +177,8 @@ def hold_jobs(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
 
 def jobs_of(conn: Connection, db: SqlContext, ids: Collection[int], *, lock: bool = False) -> dict[int, Any]:
     """Return the pending jobs among `ids`. With `lock`, use FOR UPDATE SKIP LOCKED."""
-    dialect, found = db.dialect, dict[int, Any]()
+    dialect = db.dialect
+    found = dict[int, Any]()
     for part in _chunks(ids):
         statement = f"""
 SELECT id, queue, fingerprint, lock_name, limit_name, ordered, hold, batch_id, created_at, claimed_at,

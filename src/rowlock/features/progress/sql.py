@@ -29,7 +29,8 @@ def save(conn: Connection, db: SqlContext, reports: Sequence[Attached]) -> None:
 
 def of(conn: Connection, id: int) -> Progress | None:
     """Return the progress of the job's last attempt, or None if it reported none."""
-    job, c = schema.job.c, schema.progress.c
+    job = schema.job.c
+    c = schema.progress.c
     own = and_(job.id == c.job_id, job.token == c.token)
     row = conn.execute(
         select(c.done, c.total, c.note, c.updated_at).join(schema.job, own).where(c.job_id == id)

@@ -22,7 +22,9 @@ def fifo_problems(
     """Yield one problem for the due rows behind rows that aren't due. It names no group, which can be personal data."""
     if not (groups := held_groups(subscription, conn, db)):
         return
-    first, rows, now = groups[0], sum(each.due for each in groups), database_now(conn, db)
+    first = groups[0]
+    rows = sum(each.due for each in groups)
+    now = database_now(conn, db)
     yield Problem(
         ProblemKind.HELD_GROUP,
         f"{counted(rows, 'due row')} of {subscription.name!r} {'is' if rows == 1 else 'are'} held up in "

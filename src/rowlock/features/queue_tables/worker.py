@@ -55,8 +55,13 @@ class SubscriptionWorker:
         """The lease renewal service, or None if the table uses locks."""
         self.monitored: Monitored | None = None
         """The locking connections for the session monitor to check. None for leases, and on SQLite."""
-        self._resources, self._rows, self._handling, self._health = resources, rows, handling, health
-        db, subscription, name = rows.db, rows.subscription, rows.subscription.name
+        self._resources = resources
+        self._rows = rows
+        self._handling = handling
+        self._health = health
+        db = rows.db
+        subscription = rows.subscription
+        name = rows.subscription.name
         self._claiming = health(f"claim:{name}")
         self._queue = queue = TableQueue(db, subscription, rows.timing)
         claim = subscription.table.claim
@@ -90,7 +95,8 @@ class SubscriptionWorker:
 
     def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that any connection can settle."""
-        db, name = self._rows.db, self._rows.subscription.name
+        db = self._rows.db
+        name = self._rows.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source)
         transactions = PooledTransactions(self._handling, source)
         writer = self._handling.alone(source, None) if self._rows.subscription.transactional else None
@@ -104,7 +110,8 @@ class SubscriptionWorker:
 
     def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""
-        subscription, claiming = self._rows.subscription, self._claiming
+        subscription = self._rows.subscription
+        claiming = self._claiming
         connections = LockConnections(
             self._rows.db,
             self._resources,

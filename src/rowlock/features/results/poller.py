@@ -94,7 +94,8 @@ class ResultPoller:
             threading.Thread(target=self._run, args=(wake,), name="rowlock-results", daemon=True).start()
         except RuntimeError as error:  # out of threads; the next waiter tries again
             with self._lock:
-                self._wake, waiters = None, self._unanswered()
+                waiters = self._unanswered()
+                self._wake = None
             for waiter in waiters:
                 _fail(waiter, error)
 
@@ -105,7 +106,8 @@ class ResultPoller:
         while True:
             wake.clear()
             with self._lock:
-                now, waiters = monotonic(), self._unanswered()
+                now = monotonic()
+                waiters = self._unanswered()
                 if not waiters:
                     self._wake = None
                     return

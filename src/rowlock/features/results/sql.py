@@ -56,7 +56,9 @@ def find(conn: Connection, db: SqlContext, id: int) -> Found:
 
 def find_many(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, Found]:
     """`find` for each id. One statement reads both the state and the result of a job, so they are consistent."""
-    found, wanted, dialect = dict.fromkeys(ids, Found(None, None, None)), sorted(ids), db.dialect
+    found = dict.fromkeys(ids, Found(None, None, None))
+    wanted = sorted(ids)
+    dialect = db.dialect
     for part in batched(wanted, dialect.max_batch):
         these = dialect.in_ids(part)
         statement = (

@@ -103,7 +103,8 @@ def _replaced(
     keys = tuple(targets[column] for column in subject.keys)
     named = SweptTable(archive.database, archive.table, subject.lifecycle, keys, None, None)
     there = conn.execute(sa.select(targets[subject.time], *keys).where(named.in_keys(db, list(rows)))).mappings().all()
-    left, taken = list[Key](), set[Key]()
+    left = list[Key]()
+    taken = set[Key]()
     source_keys = {_comparable(key): key for key in rows}
     for row in there:
         at = row[targets[subject.time]]

@@ -39,6 +39,7 @@ class RetentionView:
         return list(dict.fromkeys(found))
 
     def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
-        app, lifecycles = self._app, lifecycles_of(self._app)
+        app = self._app
+        lifecycles = lifecycles_of(self._app)
         subjects = lifecycles.subjects(db, app.settings.retention.overrides, consumed_tables(app))
         return [(subject, lifecycles.highest(subject.name)) for subject in subjects]

@@ -133,7 +133,8 @@ class Lifecycles:
             if table == name:
                 refuse_below(name, subject.window, [floor])
         if name in self._own_tables:  # only a settings override can extend a Rowlock table's retention
-            text, before = self._overrides.get(name), self._floors.get(name, [])
+            text = self._overrides.get(name)
+            before = self._floors.get(name, [])
             windows = (
                 overridden(name, self._own_tables[name]._window, text, floors)[0]
                 for floors in (before, [*before, floor])

@@ -221,10 +221,8 @@ class Sweep:
             try:
                 rows = await self._blocking(partial(_apply_guard, guard, rows))
             except GuardFailed as failure:
-                name, why = (
-                    getattr(guard, "__qualname__", type(guard).__name__),
-                    _error_classes(failure.__cause__ or failure),
-                )
+                name = getattr(guard, "__qualname__", type(guard).__name__)
+                why = _error_classes(failure.__cause__ or failure)
                 self._record_error(scan, f"kept expired rows, because guard {name} failed with {why}")
                 return []
         return [key_of(scan.subject, row) for row in rows]

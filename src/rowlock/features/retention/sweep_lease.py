@@ -59,7 +59,8 @@ def peek(conn: Connection, db: SqlContext, every: timedelta, token: str | None =
 def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, early: bool = False) -> SweepLease | None:
     """Take the sweep lease if it is free and a sweep is due, else return None. `early` ignores the schedule."""
     _ensure_row(conn)
-    now, limit = db.dialect.now(db), db.dialect.plus_ms
+    now = db.dialect.now(db)
+    limit = db.dialect.plus_ms
     free = (
         f"(token = :token OR lease_expires_at IS NULL OR lease_expires_at <= {now}"
         f" OR lease_expires_at > {limit(now, str(2 * whole_ms(LEASE)))})"

@@ -77,7 +77,8 @@ class Sweeper(Service):
 
     async def sweep(self, *, early: bool = True) -> SweepReport | None:
         """Sweep once. Return None if another process is sweeping, or if it isn't time yet and `early` is False."""
-        db, app = self.db, self._app
+        db = self.db
+        app = self._app
         fault_points.hit("sweeper")
         await self.query(db.aread(verify_version))  # a database without queues has no heartbeat that would notice
         turn = await self.query(db.arun(take, self._token, EVERY, early=early))
@@ -87,7 +88,8 @@ class Sweeper(Service):
         # Set a deadline, so that a hanging retention guard shows up in the health report.
         self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)
         begun = monotonic()
-        lifecycles, overrides = lifecycles_of(app), app.settings.retention.overrides
+        lifecycles = lifecycles_of(app)
+        overrides = app.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, consumed_tables(app))
         pace = Pace(self._count_claims)
         sweep = Sweep(
@@ -123,7 +125,8 @@ class Sweeper(Service):
     async def _reclaim(self) -> int:
         """Vacuum the SQLite file in small steps, because each step blocks other writers."""
         until = monotonic() + RECLAIM_S
-        total, more = 0, True
+        total = 0
+        more = True
         while more and monotonic() < until:
             given, more = await in_line(Line.UPKEEP, self.db.arun(reclaim))
             total += given

@@ -39,7 +39,8 @@ def _columns(db: Database, definition: Definition) -> dict[str, Any]:
 
 def _fill(conn: Connection, db: Database, definition: Definition, start: datetime, **inherited: Any) -> None:
     """Fill the row that `lock_or_create` has inserted."""
-    name, next_at = definition.name, definition.schedule.next(start)
+    name = definition.name
+    next_at = definition.schedule.next(start)
     values = {"name": db.dialect.as_text(name), "cursor_at": start, "updated_at": start, "next_at": next_at}
     sql.update(conn, [sql.id_of(name)], _columns(db, definition) | values | inherited)
 
@@ -66,14 +67,18 @@ def _redefine(
     conn: Connection, db: Database, definition: Definition, rows: Sequence[ScheduleRow], *, catch_up: bool
 ) -> None:
     """Replace a definition. New times apply from now on. With `catch_up`, runs that are already due are kept."""
-    row, now = sql.furthest(rows), database_now(conn, db)
-    old, paused = decode_schedule(row.timing), any(each.paused_at for each in rows)
-    cursor, backlog = max(now, row.cursor_at), list[datetime]()
+    row = sql.furthest(rows)
+    now = database_now(conn, db)
+    old = decode_schedule(row.timing)
+    paused = any(each.paused_at for each in rows)
+    cursor = max(now, row.cursor_at)
+    backlog = list[datetime]()
     if not sql.ROW_FORMAT.is_readable(row):
         cursor = now
     elif catch_up and old is not None and not paused:
         if old.fingerprint == definition.schedule.fingerprint:
-            cursor, backlog = row.cursor_at, row.backlog_times
+            cursor = row.cursor_at
+            backlog = row.backlog_times
         else:
             backlog = _due(old.without_catch_up_max() if definition.job._definition.strict else old, row, now)
     next_at = None if paused else backlog[0] if backlog else definition.schedule.next(cursor)
@@ -230,7 +235,8 @@ def set_paused(conn: Connection, db: Database, rows: Sequence[ScheduleRow], *, p
     """Pause or resume a schedule whose rows are locked. Return False if it is in that state already."""
     if any(row.paused_at for row in rows) is paused:
         return False
-    row, now = sql.furthest(rows), database_now(conn, db)
+    row = sql.furthest(rows)
+    now = database_now(conn, db)
     values: dict[str, Any] = {"paused_at": now, "paused_by": by and db.dialect.as_text(by), "next_at": None}
     if not paused:
         cursor = max(now, row.cursor_at) if sql.ROW_FORMAT.is_readable(row) else now

@@ -53,7 +53,8 @@ class Cron:
         self._parsed = parse(text)
         self._fields: tuple[frozenset[int], ...] = self._parsed.fields
         """The values that each field matches, apart from `L` and `#`."""
-        self._minutes, self._hours = sorted(self._fields[0]), sorted(self._fields[1])
+        self._minutes = sorted(self._fields[0])
+        self._hours = sorted(self._fields[1])
         self._refuse_never()
         self._names_zone = timezone is not ...
         self.timezone = "UTC" if timezone is ... else timezone
@@ -145,7 +146,8 @@ class Cron:
 
     def count(self, after: datetime, until: datetime) -> int:
         """Return how many minutes `between` yields, without generating them. `after` and `until` are in UTC."""
-        first, last = self._day(after), self._day(until)
+        first = self._day(after)
+        last = self._day(until)
         each_day = len(self._hours) * len(self._minutes)
         return sum(
             each_day
@@ -201,7 +203,8 @@ class Cron:
 
     def _days(self, first: date, last: date) -> Iterator[date]:
         """Yield the matching days from `first` to `last`, backwards if `last` is the earlier one."""
-        forwards, day = first <= last, first
+        forwards = first <= last
+        day = first
         while day <= last if forwards else day >= last:
             if self._on(day):
                 yield day
@@ -220,8 +223,10 @@ class Cron:
         _, _, days, months, weekdays = self._fields
         if day.month not in months:
             return False
-        weekday, nth_weekdays = day.isoweekday() % 7, self._parsed.nth_weekdays
-        of_month, of_week = day.day in days, weekday in weekdays
+        weekday = day.isoweekday() % 7
+        nth_weekdays = self._parsed.nth_weekdays
+        of_month = day.day in days
+        of_week = weekday in weekdays
         if self._parsed.last_day or nth_weekdays:
             days_left = monthrange(day.year, day.month)[1] - day.day
             of_month |= self._parsed.last_day and days_left == 0

@@ -62,7 +62,8 @@ _SYNTAX = "write *, a number, a range such as 1-5, a step such as */15 or 1-5/2,
 _VALUE = "[0-9]+|[A-Za-z]{3,9}"
 _ITEM = re.compile(rf"(?:(?P<any>\*)|(?P<first>{_VALUE})(?:-(?P<last>{_VALUE}))?)(?:/(?P<step>[0-9]+))?")
 _NTH_WEEKDAY = re.compile(rf"(?P<weekday>{_VALUE})(?:#(?P<nth>[0-9]+)|#?[Ll])")
-_DAY, _WEEKDAY = FIELDS[2], FIELDS[4]
+_DAY = FIELDS[2]
+_WEEKDAY = FIELDS[4]
 LAST = -1
 
 
@@ -112,9 +113,11 @@ def _split(text: str) -> list[str]:
 
 def parse(text: str) -> Parsed:
     """Parse five fields or a macro. Raises `ArgumentError`."""
-    quoted, parts = _quoted(text), _split(text)
+    quoted = _quoted(text)
+    parts = _split(text)
     fields: list[frozenset[int]] = []
-    last_day, nth_weekdays = False, set[tuple[int, int]]()
+    last_day = False
+    nth_weekdays = set[tuple[int, int]]()
     for field, part in zip(FIELDS, parts, strict=True):
         values: set[int] = set()
         for item in (_Item(quoted, field, each) for each in part.split(",")):
@@ -138,11 +141,13 @@ class _Item(NamedTuple):
     text: str
 
     def values(self) -> range:
-        field, match = self.field, _ITEM.fullmatch(self.text)
+        field = self.field
+        match = _ITEM.fullmatch(self.text)
         if match is None:
             raise self._misspelt()
         if match["any"]:
-            first, last = field.low, field.high
+            first = field.low
+            last = field.high
         else:
             first = self._number(match["first"])
             last = first if match["last"] is None else self._number(match["last"])

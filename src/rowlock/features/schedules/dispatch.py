@@ -147,11 +147,14 @@ class Dispatcher:
                 continue
             if call.job._definition.strict:
                 schedule = schedule.without_catch_up_max()
-            row, ids, paused = locked, [locked.id], locked.paused_at is not None
+            row = locked
+            ids = [locked.id]
+            paused = locked.paused_at is not None
             if locked.declared:
                 if not (group := self._with_aliases(conn, db, locked)):
                     continue
-                row, ids = sql.furthest(group), [each.id for each in group]
+                row = sql.furthest(group)
+                ids = [each.id for each in group]
                 paused = any(each.paused_at for each in group)
             planned = Plan([], row.cursor_at, None, 0) if paused else _cached_plan(schedule, row, now, plans)
             skips_overlap = schedule.overlap == "skip"
@@ -179,7 +182,8 @@ class Dispatcher:
         self._catching_up -= {each.row.id for each in due}
         self._catching_up |= {each.row.id for each in due if each.plan.next_at and each.plan.next_at <= now}
         if large:
-            row, runs = large[0].row, large[0].plan.times
+            row = large[0].row
+            runs = large[0].plan.times
             log.warning(
                 "Schedule %r is about to catch up on %s%d missed runs, starting at %s%s. If you don't want them, "
                 "cancel the pending jobs of %r, and set catch_up or catch_up_max.",
@@ -236,7 +240,8 @@ class Dispatcher:
         overdue = [(row, why) for row, why in unresolved if now - max(row.next_at or now, started_at) > GRACE]
         if not overdue:
             return []
-        declared, announced = heartbeats.live_versions(conn, now), sql.announced(conn, now)
+        declared = heartbeats.live_versions(conn, now)
+        announced = sql.announced(conn, now)
         suspended = [
             (row, why)
             for row, why in overdue

@@ -108,7 +108,8 @@ def list_(
     conn: Connection, db: Database, app: AppView, search: str | None, after: str | None, limit: int | None
 ) -> list[ScheduleInfo]:
     """Return a page of the stored and the declared schedules, by name."""
-    resolver, part = Resolver(app, db), (search or "").lower()
+    resolver = Resolver(app, db)
+    part = (search or "").lower()
     rows = {row.name: row for row in sql.page(conn, search, after, limit and limit + len(resolver.by_name))}
     declared = [
         each.name
@@ -120,7 +121,8 @@ def list_(
 
 def get(conn: Connection, db: Database, app: AppView, name: str) -> ScheduleInfo:
     """Return one schedule. Raises `NotFound`."""
-    resolver, rows = Resolver(app, db), sql.read(conn, db, [name])
+    resolver = Resolver(app, db)
+    rows = sql.read(conn, db, [name])
     if name not in rows and name not in resolver.by_name:
         raise not_found(db, name, did_you_mean(name, resolver.by_name))
     return _describe(conn, db, resolver, [name], rows)[0]
@@ -282,13 +284,15 @@ def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple
 
 
 def _is_same_call(one: Definition, other: Definition) -> bool:
-    first, second = one.call()._request, other.call()._request
+    first = one.call()._request
+    second = other.call()._request
     return (first.payload, first.queue, first.headers) == (second.payload, second.queue, second.headers)
 
 
 def problems(conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT) -> list[Problem]:
     """Return the schedules that are changed, broken, late, ahead, skipping or paused. Each cause is one problem."""
-    resolver, now = Resolver(app, db), database_now(conn, db)
+    resolver = Resolver(app, db)
+    now = database_now(conn, db)
     aliases = {name for each in resolver.declared for name in each.names[1:]}
     return [
         *_unaccepted(conn, db, app, follow=resolver.follow),
@@ -387,9 +391,11 @@ def _skipping(
 
 def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:
     if is_name_taken(rows):
-        summary, advice = f"can't run, because {NAME_TAKEN}", f"{NAME_TAKEN_ADVICE.capitalize()}."
+        summary = f"can't run, because {NAME_TAKEN}"
+        advice = f"{NAME_TAKEN_ADVICE.capitalize()}."
     else:
-        summary, advice = "has changed, so no worker can start", "Accept the new times, or restore the old ones."
+        summary = "has changed, so no worker can start"
+        advice = "Accept the new times, or restore the old ones."
     command = ("schedules", "accept", name)
     return Problem(ProblemKind.CHANGED_SCHEDULE, f"Schedule {name!r} {summary}", advice, command, count=1)
 

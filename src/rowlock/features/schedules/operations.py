@@ -151,7 +151,8 @@ class Schedules:
         Raises:
             ArgumentError: A value has a wrong type or is out of bounds.
         """
-        page, databases = _checked_page(search, after, limit), pick_all(self._app.databases, database)
+        page = _checked_page(search, after, limit)
+        databases = pick_all(self._app.databases, database)
         self._app.load()
         return [info for db in databases for info in db.run(inspection.list_, self._app, *page)]
 
@@ -164,7 +165,8 @@ class Schedules:
         database: str | None = None,
     ) -> list[ScheduleInfo]:
         """`list` for async code, with the same arguments, result and errors."""
-        page, databases = _checked_page(search, after, limit), pick_all(self._app.databases, database)
+        page = _checked_page(search, after, limit)
+        databases = pick_all(self._app.databases, database)
         self._app.load()
         return [info for db in databases for info in await db.aread(inspection.list_, self._app, *page)]
 
@@ -305,8 +307,10 @@ class Schedules:
         """Check the arguments of `put`. Return the database and the schedule."""
         if self._declared(name):
             raise changes.declared_error(name)
-        where, jobs = f"schedule {shown(name)}", self._app.declared_jobs
-        names, declared = checked_names(name, aliases, where=where), declared_schedules(self._app)
+        where = f"schedule {shown(name)}"
+        jobs = self._app.declared_jobs
+        names = checked_names(name, aliases, where=where)
+        declared = declared_schedules(self._app)
         if taken := next(filter(declared.get, names[1:]), None):
             raise changes.declared_error(taken)
         call = checked_call(given, jobs, where=where)
@@ -317,14 +321,16 @@ class Schedules:
     def _delete(
         self, name: str, *, by: str | None = None, database: str | None = None, detached: bool = False
     ) -> Write[bool]:
-        (db, own), by = self._locate(name, database), checked_by(by)
+        db, own = self._locate(name, database)
+        by = checked_by(by)
         if own is not None:
             raise changes.declared_error(name)
         return Write(self._app._binding, db, atomically(db, lambda conn: changes.delete(conn, db, name, by)), detached)
 
     def _accept(self, name: str, by: str | None, detached: bool) -> Write[bool]:
         self._app.load()
-        own, by = self._declared(name), checked_by(by)
+        own = self._declared(name)
+        by = checked_by(by)
         if own is None:
             raise NotFound(
                 f"The application declares no schedule {shown(name)}. Run `rowlock schedules list` to see the names."
@@ -335,7 +341,8 @@ class Schedules:
     def _forget(
         self, name: str, *, by: str | None = None, database: str | None = None, detached: bool = False
     ) -> Write[None]:
-        (db, own), by = self._locate(name, database), checked_by(by)
+        db, own = self._locate(name, database)
+        by = checked_by(by)
         if own is not None:
             raise InvalidState(
                 f"Schedule {shown(name)} is still declared by {own.job!r}, so a worker would store it again. Remove "
@@ -346,7 +353,8 @@ class Schedules:
     def _set_paused(
         self, name: str, *, paused: bool, by: str | None = None, database: str | None = None, detached: bool = False
     ) -> Write[bool]:
-        (db, own), by = self._locate(name, database), checked_by(by)
+        db, own = self._locate(name, database)
+        by = checked_by(by)
 
         def change(conn: Connection) -> bool:
             rows = sql.lock(conn, own.names) if own and not paused else self._lock(conn, db, name, own)
@@ -360,13 +368,15 @@ class Schedules:
     def _run_now(
         self, name: str, *, by: str | None = None, database: str | None = None, detached: bool = False
     ) -> Write[int]:
-        (db, own), by = self._locate(name, database), checked_by(by)
+        db, own = self._locate(name, database)
+        by = checked_by(by)
         events = Events(self._app._hooks)
 
         def enqueue(conn: Connection, guard: ReplacementGuard | None) -> tuple[Call, Enqueued]:
             seen = sql.read(conn, db, own.names if own else [name])
             rows = self._lock(conn, db, name, own)
-            row, now = sql.furthest(rows), database_now(conn, db)
+            row = sql.furthest(rows)
+            now = database_now(conn, db)
             resolved = (own.schedule, own.call()) if own else Resolver(self._app, db).resolve(row)
             if isinstance(resolved, sql.Fault):
                 raise InvalidState(

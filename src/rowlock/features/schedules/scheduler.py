@@ -150,7 +150,8 @@ class Scheduler(Service):
         ]
 
     async def _register(self, declared: Sequence[Definition]) -> None:
-        follow, changed = self._resolver.follow, list[Definition]()
+        follow = self._resolver.follow
+        changed = list[Definition]()
         for part in batched(declared, 100):  # each call must end within the service's timeout
             changed += await self.query(self.db.arun(changes.register, part, follow=follow))
         for each in changed:

@@ -155,7 +155,8 @@ def reopen(conn: Connection, batch: int) -> None:
 
 def replay_failed(conn: Connection, db: Database, batch: int, replay: Replay, states: Sequence[State]) -> None:
     """Replay a batch's jobs in these states, as far as an operator could. Raises `StillCancelling`."""
-    member, dialect = schema.batch_job.c, db.dialect
+    member = schema.batch_job.c
+    dialect = db.dialect
     ids = conn.execute(select(member.job_id).where(member.batch_id == batch).order_by(member.job_id)).scalars().all()
     for part in batched(ids, BATCH):
         # Read the requests first. A child that is neither pending nor running afterwards is then among the failed ones.

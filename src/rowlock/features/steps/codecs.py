@@ -103,7 +103,8 @@ def _return_type(plain: Any) -> Any:
     written = annotations_of(plain)
     if "return" not in written:
         return Any
-    annotation, names = written["return"], names_around(plain, {})
+    annotation = written["return"]
+    names = names_around(plain, {})
     found = resolve_annotation(plain, "return", annotation, names, job=f"function {plain.__qualname__}")
     return get_args(found)[-1] if get_origin(found) in (Awaitable, Coroutine) and get_args(found) else found
 

@@ -51,7 +51,8 @@ class Compensator(Service):
 
     async def catch_up(self) -> None:
         """Go on with all jobs, until each has ended or waits for a child."""
-        has_changed, self._after = True, 0
+        has_changed = True
+        self._after = 0
         while has_changed:
             has_changed = await self._page()
             while self._after:
@@ -72,9 +73,12 @@ class Compensator(Service):
     async def _stop_children(self, id: int) -> tuple[bool, bool]:
         """Cancel a job's descendants. Return whether all have stopped, and whether this has cancelled any."""
         batches = await self.query(self.db.aread(cancelling.failed_batches, [id]))
-        has_stopped, has_cancelled, seen = True, False, set(batches)
+        has_stopped = True
+        has_cancelled = False
+        seen = set(batches)
         while batches:
-            parent, after = batches.pop(), 0
+            parent = batches.pop()
+            after = 0
             while after is not None:
                 page = await self.query(self.db.arun(cancelling.stop_children, parent, after))
                 has_stopped &= page.has_stopped
@@ -98,7 +102,8 @@ class Compensator(Service):
         return await self.query(db.arun(compensating.halt, id, problem))
 
     def _announce(self, advanced: Advanced) -> None:
-        context, database = self._context, self.db.name
+        context = self._context
+        database = self.db.name
         events = context.resources.events
         if advanced.started is not None:
             call, enqueued = advanced.started

@@ -83,7 +83,9 @@ class StepsFeature(Feature):
 
     @override
     def keeps(self, table: Table, cutoff: datetime) -> Sequence[ColumnElement[bool]]:
-        step, member, job = schema.step.c, schema.batch_job.c, schema.job.c
+        step = schema.step.c
+        member = schema.batch_job.c
+        job = schema.job.c
         kept: list[ColumnElement[bool]] = []
         # A parent exists as long as its steps do. MySQL can't read the job table in a DELETE of jobs.
         if table is schema.job:

@@ -93,7 +93,8 @@ class JobSteps:
     """The published values as JSON, by name. Each is None unless `values=True`."""
 
 
-_s, _member = schema.step.c, schema.batch_job.c
+_s = schema.step.c
+_member = schema.batch_job.c
 _signal = schema.signal.alias("s").c
 
 _CHILDREN = text("""

@@ -51,7 +51,9 @@ class Marking:
                 return self._set_deadline(duration)
 
     def _add(self, call: Call) -> Operation[None]:
-        journal, name, kind = self._journal, self._name, StepKind.COMPENSATION
+        journal = self._journal
+        name = self._name
+        kind = StepKind.COMPENSATION
         saved = yield from journal.find(name, kind, self._caught)
         if saved is not None and saved.number > 0:
             return
@@ -63,7 +65,8 @@ class Marking:
                 self._check_same(StoredCall.decode(saved.value), call)
                 return
             yield from journal.go_on(name, kind, self._caught)
-        job, request = call.job, self._app._events.enqueuing(call)
+        job = call.job
+        request = self._app._events.enqueuing(call)
         if request.ordered:
             yield from self._check_ordered_lock(job, request)
         # Escapes would count towards the size limit, and Rowlock's own connection needs none.
@@ -107,7 +110,8 @@ class Marking:
             )
 
     def _drop(self) -> Operation[None]:
-        journal, name = self._journal, self._name
+        journal = self._journal
+        name = self._name
         if (yield from journal.find(name, StepKind.DROP, self._caught)) is not None:
             return
         if (added := journal.peek(name, StepKind.COMPENSATION)) is None:

@@ -92,9 +92,12 @@ class Steps:
             ArgumentError: The program has no such signal, or the value doesn't fit it.
             NotFound: There is no such job, or it has succeeded or begun to compensate.
         """
-        db, id, by = pick(self._app.databases, database), checked_id(id), checked_by(by)
+        db = pick(self._app.databases, database)
+        id = checked_id(id)
+        by = checked_by(by)
         self._app._discover()
-        value, dedupe = self._from_json(name, json), _checked_dedupe(dedupe)
+        value = self._from_json(name, json)
+        dedupe = _checked_dedupe(dedupe)
 
         def send(conn: Connection) -> None:
             if not _can_receive(conn, id, None):
@@ -131,7 +134,9 @@ class Steps:
             NotFound: The job has no unread signal with this id.
             InvalidState: The job is running, so it may be reading the signal.
         """
-        db, id, by = pick(self._app.databases, database), checked_id(id), checked_by(by)
+        db = pick(self._app.databases, database)
+        id = checked_id(id)
+        by = checked_by(by)
         check_int(signal_id, what="signal_id", low=1, high=MAX_ID, error_class=ArgumentError)
 
         def discard(conn: Connection) -> None:
@@ -169,7 +174,8 @@ class Steps:
         dedupe: str | None,
     ) -> Write[int]:
         """Check a signal, and return the write that sends it."""
-        encoded, dedupe = encode_signal(signal, value, self._app.settings.job.payload_max), _checked_dedupe(dedupe)
+        encoded = encode_signal(signal, value, self._app.settings.job.payload_max)
+        dedupe = _checked_dedupe(dedupe)
         receiver = _key_or_id(job, options.fields.get("key"), id, "signal")
         db = self._app._database_of(job, options.schema)
 
@@ -178,7 +184,8 @@ class Steps:
             yield Step(lambda conn: sql.send(conn, db, found, signal.name, encoded, dedupe))
             return found
 
-        label, detached = f"signal {signal.name!r} to {job.name!r}", options.detached
+        label = f"signal {signal.name!r} to {job.name!r}"
+        detached = options.detached
         return Write(self._app._binding, db, operation(), detached, label=label, is_deduplicated=dedupe is not None)
 
     def _read_published(self, job: Job[Any, Any], options: CallOptions, *wanted: Any) -> Any:
@@ -216,7 +223,9 @@ class _Reader:
         if until is not None and (not callable(until) or inspect.iscoroutinefunction(until)):
             raise ArgumentError(f"until is {shown(until)}. Pass a sync function that takes the value.")
         self._until = until
-        self._job, self._codec, self._name = job, published_codec(published), published.name
+        self._job = job
+        self._codec = published_codec(published)
+        self._name = published.name
         self._key_or_id = _key_or_id(job, key, id, "published")
         self._deadline = time.monotonic() + checked_timeout(timeout).total_seconds()
         self._pause_s = FIRST_PAUSE_S / 2
@@ -224,7 +233,9 @@ class _Reader:
 
     def poll(self, conn: Connection, db: Database) -> Any:
         """Return a row with the job's `state` and the stored `value`. Raises `NotFound`."""
-        job, wanted, step = self._job, self._key_or_id, schema.step.c
+        job = self._job
+        wanted = self._key_or_id
+        step = schema.step.c
         id = wanted if isinstance(wanted, int) else in_snapshot(_newest)(conn, db, job, wanted)
         value = select(step.value).where(step.job_id == id, step.name == self._name, step.kind == PUBLISHED)
         found = select(_c.job, _c.state, value.scalar_subquery().label("value")).where(_c.id == id)

@@ -30,7 +30,8 @@ from rowlock.store.jobs.transitions import ACTIVE
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import IS_SAGA, JobVersion, one_of, uncached
 
-_s, _member = schema.step.c, schema.batch_job.c
+_s = schema.step.c
+_member = schema.batch_job.c
 _IS_OUTSTANDING = f"s.kind = '{StepKind.COMPENSATION}' AND s.status {one_of(sorted(OUTSTANDING))} AND j.{IS_SAGA}"
 COMPENSATION_JOBS = f"""
 SELECT m.job_id FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id

@@ -44,7 +44,8 @@ class Statements:
 
     async def finish(self, work: Awaitable[T]) -> T:
         """Await statements, and hold back the handler's cancellation until the journal knows their outcome."""
-        task, cancellation = asyncio.ensure_future(work), None
+        task = asyncio.ensure_future(work)
+        cancellation = None
         while not task.done():
             try:
                 await asyncio.wait([task])

@@ -84,7 +84,8 @@ class Waiting:
             self._leave(step, step.until - now)
 
     def _sleep(self, sleep: Sleep) -> Operation[None]:
-        journal, name = self._journal, self._name
+        journal = self._journal
+        name = self._name
         step = yield from journal.find(name, StepKind.SLEEP)
         if step is not None and step.status in _OVER:
             return
@@ -97,12 +98,15 @@ class Waiting:
         yield from journal.save(step._replace(status=StepStatus.DONE))
 
     def _signal(self, wait: SignalWait) -> Operation[Any]:
-        journal, name, db = self._journal, self._name, self._db
+        journal = self._journal
+        name = self._name
+        db = self._db
         try:
             codec = signal_codec(wait.signal)
         except RowlockError as error:
             raise StepError(f"step {name!r}: {error}") from None
-        timeout, signal = self._checked_end(wait.timeout, "timeout"), wait.signal.name
+        timeout = self._checked_end(wait.timeout, "timeout")
+        signal = wait.signal.name
         saved = yield from journal.find(name, StepKind.SIGNAL)
         if saved is not None and saved.status in _OVER:
             return result_of(saved, codec)
@@ -158,7 +162,8 @@ class Waiting:
         if batch not in journal.members:
             journal.members = yield own(lambda conn: children.members(conn, journal.record.id))
         members = journal.members.get(batch, {})
-        value, is_new = Children.decode(step.value), step.status is StepStatus.WAITING
+        value = Children.decode(step.value)
+        is_new = step.status is StepStatus.WAITING
         if is_new:
             if any(each.state in _UNFINISHED for each in members.values()):  # somebody has replayed a child
                 yield from self._wait_again(step, None)
@@ -179,7 +184,8 @@ class Waiting:
 
     def _start(self, given: Iterable[Any]) -> Operation[None]:
         """Enqueue the children, and end the attempt. Without any, save the step and return."""
-        journal, db = self._journal, self._db
+        journal = self._journal
+        db = self._db
         if self._calls is None:  # `given` can be read only once
             self._calls = [(call.job, self._app._events.enqueuing(call)) for call in self._checked(given)]
         calls = self._calls
@@ -233,7 +239,8 @@ class Waiting:
                 raise ArgumentError(f'Child {job.name!r} returns a value that isn\'t kept. Add keep_result="1h" to it.')
 
     def _wait_again(self, step: Checkpoint, replay: Replay | None) -> Operation[None]:
-        journal, waiting = self._journal, step._replace(status=StepStatus.WAITING, replayed_at=None)
+        journal = self._journal
+        waiting = step._replace(status=StepStatus.WAITING, replayed_at=None)
         try:
             yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
         except children.StillCancelling:
@@ -246,7 +253,8 @@ class Waiting:
         codecs = [(job and job._definition.kept_result) or json_codec() for job in declared]
         results: list[Any] = []
         for child in value.children:
-            label, member = f"job {child.id} ({value.jobs[child.job]!r})", members.get(child.id)
+            label = f"job {child.id} ({value.jobs[child.job]!r})"
+            member = members.get(child.id)
             if (how := value.failed.get(child.id)) is not None:
                 message = f"{label} is {how.state}"
                 results.append(

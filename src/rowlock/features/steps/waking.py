@@ -37,7 +37,8 @@ NOT_RUNNING = (State.PENDING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.
 
 _WAITS_FOR_CHILDREN = "s.status = 'waiting' AND s.kind = 'children'"
 _UNTAKEN = "status <> 'taken'"  # SQLite uses the partial index only if a query repeats its condition
-_NEW, _SEEN = f"s.{_UNTAKEN} AND s.status = 'new'", f"s.{_UNTAKEN} AND s.status = 'seen'"
+_NEW = f"s.{_UNTAKEN} AND s.status = 'new'"
+_SEEN = f"s.{_UNTAKEN} AND s.status = 'seen'"
 
 
 class Woken(NamedTuple):
@@ -93,7 +94,8 @@ def _report(conn: Connection, db: SqlContext, unread: Sequence[Any]) -> None:
     """Log these signals of jobs that have ended. Do it before the commit, so that a crash can't lose the line."""
     for id, of_job in groupby(sorted(unread, key=attrgetter("job_id")), attrgetter("job_id")):
         rows = list(of_job)
-        job, state = rows[0].job, rows[0].state
+        job = rows[0].job
+        state = rows[0].state
         if _mark(conn, db, [each.id for each in rows], "new", "reported") or state is None:
             log.warning(
                 "%s has ended (%s) with %s: %s",
@@ -109,7 +111,8 @@ def _mark(conn: Connection, db: SqlContext, ids: Sequence[int], old: str, new: s
     """Change the status of signals whose jobs are locked. Return how many still had the old one."""
     if not ids:
         return 0
-    table, these = f"rowlock_signal {db.dialect.index_hints.by_id}", f"id {db.dialect.in_ids(ids)}"
+    table = f"rowlock_signal {db.dialect.index_hints.by_id}"
+    these = f"id {db.dialect.in_ids(ids)}"
     return conn.execute(uncached(f"UPDATE {table} SET status = '{new}' WHERE {these} AND status = '{old}'")).rowcount
 
 

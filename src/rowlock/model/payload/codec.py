@@ -114,12 +114,15 @@ class WireType(Generic[T]):
             path = self._path(mismatch)
             rule = mismatch.rule.partition(". ")[0]  # its advice is for an enqueue
         except UnicodeError:
-            path, rule = self.name, "the text isn't valid UTF-8"
+            path = self.name
+            rule = "the text isn't valid UTF-8"
         except msgspec.MsgspecError as exc:
             # msgspec's syntax errors are safe to show: they contain a byte position, but no payload data.
-            path, rule = self.name, f"the text isn't valid JSON ({exc})"
+            path = self.name
+            rule = f"the text isn't valid JSON ({exc})"
         except RecursionError:
-            path, rule = self.name, "the text is nested too deeply"
+            path = self.name
+            rule = "the text is nested too deeply"
         raise CorruptPayload(
             "the stored payload",
             f"doesn't fit its type: {path}: {rule}",

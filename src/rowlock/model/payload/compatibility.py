@@ -119,7 +119,8 @@ class _Comparison:
         def part(old: Any, new: Any) -> bool:
             return self.fits(old, new, above_old, above_new)
 
-        was, now = _kind(old), _kind(new)
+        was = _kind(old)
+        now = _kind(new)
         if "json" in (was, now):
             return _reads_untyped(new) if was == "json" else is_plain_json(old)
         if now == "optional":

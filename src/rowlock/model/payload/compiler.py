@@ -227,7 +227,8 @@ def _label(tp: Any) -> str:
         if isinstance(marker, ModelId):
             return repr(marker)
     tp = plain_type(tp)
-    origin, args = get_origin(tp), [_label(arg) for arg in get_args(tp)]
+    origin = get_origin(tp)
+    args = [_label(arg) for arg in get_args(tp)]
     if origin in (Union, types.UnionType):
         return " | ".join(sorted(args))
     name = getattr(origin or tp, "__name__", None) or repr(tp)

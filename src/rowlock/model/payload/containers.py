@@ -37,7 +37,8 @@ def optional_shape(inner: Shape) -> Shape:
     """Return the codec for `X | None`. Nested optionals are flattened."""
     if inner.kind in ("optional", "json"):
         return inner
-    encode_inner, decode_inner = inner.encode, inner.decode
+    encode_inner = inner.encode
+    decode_inner = inner.decode
 
     def encode(value: Any) -> Any:
         return None if value is None else encode_inner(value)
@@ -53,7 +54,8 @@ def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list
 
     It encodes instances of `takes`, and decodes to `kind`.
     """
-    encode_item, decode_item = item.encode, item.decode
+    encode_item = item.encode
+    decode_item = item.decode
     name = kind.__name__
 
     def encode(value: Any) -> Any:
@@ -135,7 +137,8 @@ def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
 
     Keys may be sensitive, so error paths show an entry's index instead.
     """
-    encode_item, decode_item = item.encode, item.decode
+    encode_item = item.encode
+    decode_item = item.decode
 
     def encode(value: Any) -> Any:
         if type(value) is not dict:

@@ -53,5 +53,6 @@ def without_marks(of_call: str) -> str:
 def marks_of(of_call: str, fields: Mapping[str, Any]) -> dict[str, str]:
     """Return a call's mark for each of its signature's `fields`. Unmarked optional parameters are left out."""
     marks = {name: PASSED for name, field in fields.items() if field[0] != ABSENT}
-    optional, given = sorted(fields.keys() - marks.keys()), str(of_call)[DIGITS + 1 :]
+    optional = sorted(fields.keys() - marks.keys())
+    given = str(of_call)[DIGITS + 1 :]
     return marks | dict(zip(optional, given, strict=True)) if len(given) == len(optional) else marks

@@ -75,7 +75,8 @@ def _annotation(value: Any, depth: int) -> str | None:
     if depth > 5 or why_forbidden(cls):
         return None
     if issubclass(cls, dict):
-        keys, items = union(value), union(value.values())
+        keys = union(value)
+        items = union(value.values())
         return keys and items and f"dict[{keys}, {items}]"
     if cls in (list, tuple, set, frozenset):
         items = union(value)

@@ -328,7 +328,8 @@ def _unpacked(parameter: Parameter, where: str, names: Mapping[str, Any]) -> Ite
         yield parameter
         return
     [tp] = get_args(parameter.annotation)
-    cls, place = get_origin(tp) or tp, Place(where, f"parameter {parameter.name}")
+    cls = get_origin(tp) or tp
+    place = Place(where, f"parameter {parameter.name}")
     layout = layout_of(tp, cls, place, names) if isinstance(cls, type) else None
     if (
         layout is None

@@ -102,7 +102,8 @@ def from_json(cls: Any, raw: Any) -> Any:
         if not _imports_when_validated(cls):
             return cls.model_validate_json(msgspec.json.encode(raw))
     except sys.modules["pydantic"].ValidationError as error:
-        first, declared = error.errors()[0], [each.alias or name for name, each in cls.model_fields.items()]
+        first = error.errors()[0]
+        declared = [each.alias or name for name, each in cls.model_fields.items()]
         path = "".join(f".{name}" for name in first["loc"][:1] if name in declared)
         raise TypeMismatch(f"isn't valid ({first['type']})").under(path) from None
     except Exception as error:  # noqa: BLE001 - a validator of the user's may raise anything
@@ -127,7 +128,8 @@ def _imports_when_validated(cls: Any) -> bool:
 
 def from_fields(cls: Any, fields: dict[str, Any], extra: dict[str, Any]) -> Any:
     """Return a model with these values, without validation. Raises `TypeMismatch` if a required one is missing."""
-    fields, extra = dict(fields), dict(extra)
+    fields = dict(fields)
+    extra = dict(extra)
     for name, field in cls.model_fields.items():
         key = field.validation_alias or name
         if name not in fields and isinstance(key, str) and key in extra:  # a deploy has declared it since

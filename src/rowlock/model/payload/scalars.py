@@ -22,7 +22,8 @@ import msgspec
 
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 
-INT_MIN, INT_MAX = -(2**63), 2**63 - 1
+INT_MIN = -(2**63)
+INT_MAX = 2**63 - 1
 
 _DECIMAL = re.compile(r"-?[0-9]+(\.[0-9]+)?([Ee][+-]?[0-9]+)?")
 _MINUTE = timedelta(minutes=1)
@@ -210,7 +211,8 @@ def _encode_timedelta(value: Any) -> str:
 
 
 def _by_msgspec(tp: Any, needed: str) -> Callable[[Any], Any]:
-    convert, error = msgspec.convert, msgspec.ValidationError
+    convert = msgspec.convert
+    error = msgspec.ValidationError
 
     def decode(raw: Any) -> Any:
         if type(raw) is not str:
@@ -266,7 +268,8 @@ def _shape(name: str, encode: Callable[[Any], Any], decode: Callable[[Any], Any]
 
 
 SCALARS = {tp: _shape(*codec) for tp, codec in _CODECS.items()}
-_DATETIME, _DATE = SCALARS[datetime], SCALARS[date]
+_DATETIME = SCALARS[datetime]
+_DATE = SCALARS[date]
 
 
 def scalar_of(cls: type) -> Shape | None:

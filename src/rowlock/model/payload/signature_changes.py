@@ -22,7 +22,8 @@ def signature_changes(stored: str, present: str) -> list[str]:
 def _changes(old: Any, new: Any, path: str) -> Iterator[str]:
     if old == new:
         return
-    was, now = _type_name(old), _type_name(new)
+    was = _type_name(old)
+    now = _type_name(new)
     if was != now:
         yield f"{path!r} changed from {was} to {now}"
     elif old[0] == "record":

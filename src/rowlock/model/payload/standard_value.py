@@ -34,7 +34,8 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 
 
 def _tag(value: Any, *, in_model: bool = False) -> Any:
-    cls, tag = type(value), partial(_tag, in_model=in_model)
+    cls = type(value)
+    tag = partial(_tag, in_model=in_model)
     if isinstance(value, dict):
         if all(isinstance(key, str) for key in value):
             return {key: tag(item) for key, item in value.items()}

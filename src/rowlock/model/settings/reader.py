@@ -119,7 +119,8 @@ def _read_list(node: Node, hint: Any) -> tuple[Any, ...]:
 
 
 def _read_value(node: Node, hint: Any) -> Any:
-    value, info = node.value, _type_info(hint)
+    value = node.value
+    info = _type_info(hint)
     if isinstance(info, IntType) and node.path.endswith("_ms"):
         # A string needs a unit: "60" means seconds elsewhere, but would mean milliseconds here.
         span = parsed(value) if isinstance(value, str) and value[-1:].isalpha() else value

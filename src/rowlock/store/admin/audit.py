@@ -189,7 +189,8 @@ def list_(
 
 def _is_in(db: Database, databases: Collection[str]) -> ColumnElement[bool]:
     """Match the start of `detail`, where `note` puts the name of another database."""
-    detail, key = schema.audit.c.detail, '{"database":'
+    detail = schema.audit.c.detail
+    key = '{"database":'
     starts = sorted((key + json.dumps(name) for name in databases), key=len)
     found = [func.substr(detail, 1, length).in_(list(same)) for length, same in groupby(starts, key=len)]
     own = func.substr(detail, 1, len(key)) != key if db.name in databases else false()

@@ -245,7 +245,9 @@ def in_batches(
             del ids[:size]
             changed += done.ids
             new_ids += done.new_ids
-            conflicts, unknown, refused = conflicts + done.conflicts, unknown + done.unknown, refused + done.refused
+            conflicts = conflicts + done.conflicts
+            unknown = unknown + done.unknown
+            refused = refused + done.refused
             if progress is not None:
                 progress(len(changed))
     return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids), refused)
@@ -254,7 +256,8 @@ def in_batches(
 def _batch(
     change: Change, filter: Filter, planned_keys: Holders, entry: int | None, audit: AuditContext, *, dry_run: bool
 ) -> Operation[_Written]:
-    ids, held = filter.ids or (), dict(planned_keys)
+    ids = filter.ids or ()
+    held = dict(planned_keys)
     unseen: list[int] = []
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
         rows: list[ChosenJob] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
@@ -365,6 +368,7 @@ def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -
     """Return the jobs that can still be changed. With `lock`, also lock them."""
     dialect = change.db.dialect
     columns = _columns(change.db)
-    still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
+    still = dialect.is_still(*change.states)
+    hint = dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
     return change.chosen(conn, fetch(conn, uncached(f"{statement} {dialect.skip_locked() if lock else ''}")))

@@ -129,7 +129,9 @@ def survey(
     rows = fetch(conn, _typed(statement), db.now_params() | {"keep": keep, "notes": NOTES_QUEUE})
     waiting = {name_or_rest(row.name): int(row.records) for row in rows if as_str(row.kind) == "waiting"}
     for row in rows:
-        kind, name, jobs = as_str(row.kind), name_or_rest(row.name), int(row.records)
+        kind = as_str(row.kind)
+        name = name_or_rest(row.name)
+        jobs = int(row.records)
         if kind == "pause":
             found.paused[name] = row.first
             continue
@@ -139,7 +141,8 @@ def survey(
             waits = int(row.future - row.retrying) - in_steps, False, oldest, int(row.retrying), in_steps
             found.counts.append(Count(name, _state(row.state), jobs, *waits))
         elif kind == "failure":
-            cause, times = (as_str(row.category), as_str(row.error)), (row.first, row.last)
+            cause = (as_str(row.category), as_str(row.error))
+            times = (row.first, row.last)
             group = FailureGroup(name, State(as_str(row.state)), *cause, jobs, *times, int(row.id), int(row.future))
             found.failures.append(group)
     by_queue = attrgetter("queue", "state")
@@ -222,9 +225,11 @@ def _waiting_sql(db: SqlContext) -> str:
 
 
 def _failures_sql(db: SqlContext, state: State) -> str:
-    source, time = " WHERE ".join(by_index(db, state)), "finished_at"
+    source = " WHERE ".join(by_index(db, state))
+    time = "finished_at"
     if state is State.PENDING:
-        source, time = f"{table_of(db, state)} AND {_is_retrying(db)}", "claimed_at"
+        source = f"{table_of(db, state)} AND {_is_retrying(db)}"
+        time = "claimed_at"
     done = "SUM(CASE WHEN compensation = 'done' THEN 1 ELSE 0 END)" if state is State.DEAD else "0"  # in `future`
     return (
         f"SELECT 'failure', '{state}', job, error_category, error_class, COUNT(*), {done}, 0, MIN({time}), MAX({time}),"

@@ -192,7 +192,8 @@ def list_(
 
     Only ids greater than `above` are searched.
     """
-    before, filter = MAX_ID if after is None else after, with_features(conn, db, filter)
+    before = MAX_ID if after is None else after
+    filter = with_features(conn, db, filter)
     newer = [column("id") > above] if above else []  # `id > 0` would make the planner use the primary key
     wanted = conditions(conn, db, filter) + newer
     following: int | None = None
@@ -269,7 +270,8 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
 
 
 def _conditions_of(conn: Connection, db: SqlContext, filter: Filter, name: str) -> list[ColumnElement[bool]]:
-    value, definition = filter.values[name], FILTERS[name]
+    value = filter.values[name]
+    definition = FILTERS[name]
     if name == "job" and filter.job_names:
         return [column("job").in_([db.dialect.as_text(each) for each in filter.job_names])]
     if definition.column is not None:
@@ -348,7 +350,8 @@ def run_time(record: JobRecord, now: datetime) -> timedelta | None:
 
 
 def _in_set(conn: Connection, jobs: JobSet) -> list[ColumnElement[bool]]:
-    [member], id = jobs.ids.selected_columns, column("id", BigInteger)
+    [member] = jobs.ids.selected_columns
+    id = column("id", BigInteger)
     # The id range keeps a plan that reads jobs in id order from scanning all newer jobs.
     first, last = (conn.scalar(jobs.ids.order_by(order).limit(1)) for order in (member, member.desc()))
     return [id.between(first or 0, last or 0), id.in_(jobs.ids)]
@@ -359,7 +362,8 @@ def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
     located = {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT, ErrorCategory.RETRIED}
     failed = [row.id for row in rows if row.error_category in located]
     locations = locations_of(conn, failed) if failed else {}
-    step, waits = schema.step.c, dict[int, str]()
+    step = schema.step.c
+    waits = dict[int, str]()
     for ids in batched(
         [row.id for row in rows if row.state == State.PENDING and not (row.attempt and row.run_at)], 1_000
     ):

@@ -56,21 +56,26 @@ def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after:
     """Return a page as `list_` does, but stop before the time limit. Every call reads at least one window of jobs."""
     if _is_indexed(db, filter):
         return list_(conn, db, filter, limit=limit, after=after)
-    c, deadline, filter = schema.job.c, monotonic() + timeout_s, with_features(conn, db, filter)
+    c = schema.job.c
+    deadline = monotonic() + timeout_s
+    filter = with_features(conn, db, filter)
     state = None if filter.state is State.SUCCEEDED else filter.state
-    before, size = MAX_ID if after is None else after, STATE_WINDOW if state else FILTER_WINDOW
+    before = MAX_ID if after is None else after
+    size = STATE_WINDOW if state else FILTER_WINDOW
     if filter.search is not None:
         size = SEARCH_WINDOW
     items: list[JobRecord] = []
     while True:
         begun = monotonic()
         if state is None:
-            floor, started = _window_floor(conn, before, size), monotonic()
+            floor = _window_floor(conn, before, size)
+            started = monotonic()
             page = list_(conn, db, filter, limit=limit - len(items), after=before, above=floor)
         else:
             phase = conditions(conn, db, Filter(phase=filter.phase))
             ids = newest(conn, db, state, phase, before=before, limit=size + 1)
-            floor, started = ids[-1] if len(ids) > size else 0, monotonic()
+            floor = ids[-1] if len(ids) > size else 0
+            started = monotonic()
             page = list_among(conn, db, filter, state, ids[:size], limit - len(items))
         items += page.items
         if page.next is not None or not floor:
@@ -113,8 +118,10 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
 
     States with many jobs are counted again with a larger sample, for as long as that fits in the time limit.
     """
-    deadline, now = monotonic() + timeout_s, database_now(conn, db)
-    state, filter = column("state", Text), with_features(conn, db, filter)
+    deadline = monotonic() + timeout_s
+    now = database_now(conn, db)
+    state = column("state", Text)
+    filter = with_features(conn, db, filter)
     phases = [((state == State.PENDING.value) & in_phase(each, now), each.value) for each in Phase]
     phases.append(((state == State.SUCCEEDED.value) & literal_column(IS_RETRIED), Ending.RETRIED.value))
     matches = and_(true(), *conditions(conn, db, replace(filter.without("batch"), state=None, phase=None)))

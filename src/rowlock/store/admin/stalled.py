@@ -106,7 +106,8 @@ def held_locks(
     unlisted = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
     if has_ordered_jobs(conn, db):
         unlisted = sum((_due_by_lock(conn, db, queue, OUT_OF_TURN, now) for queue in queues), unlisted)
-    c, lists = schema.wait_list.c, dict[str, list[tuple[str, str]]]()
+    c = schema.wait_list.c
+    lists = dict[str, list[tuple[str, str]]]()
     held = select(schema.job.c.lock_name).where(text("state = 'running'"))  # a literal, for the index
     for some in batched(sorted(queues), db.dialect.max_batch):
         for row in conn.execute(
@@ -167,7 +168,8 @@ def due_versions(
             continue
         some = islice(due_ranges(conn, db, version, sample_id, now), MAX_RANGES)
         if ranges := [each for each in some if each.first.queue in wanted]:
-            row, count = min((each.first for each in ranges), key=lambda row: str(row.run_at)), 0
+            row = min((each.first for each in ranges), key=lambda row: str(row.run_at))
+            count = 0
             for each in ranges:
                 count += each.count_up_to(conn, MAX_COUNTED - count)
             run_at = db.dialect.from_db(row.run_at)

@@ -187,7 +187,8 @@ def _entered_by_thread_pool(frame: FrameType | None) -> bool:
     block. After an explicit `__enter__` or `ExitStack.enter_context` call, keep walking, because such a block can
     outlive the function that entered it.
     """
-    entering, by_call = True, False
+    entering = True
+    by_call = False
     while frame is not None and (entering or by_call) and (frame := frame.f_back) is not None:
         if frame.f_globals.get("__name__", "").startswith(_THREAD_POOLS):
             return entering

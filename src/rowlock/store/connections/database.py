@@ -187,7 +187,8 @@ class Database(SqlContext):
     def with_own_pool(self, size: int | None, *, wait_ms: int) -> Database:
         """Return a copy with up to `size` connections of its own, and with a lock timeout of at most `wait_ms`."""
         copy = self._copy()
-        copy.pool, copy.wait_ms = size, min(self.wait_ms, wait_ms)
+        copy.wait_ms = min(self.wait_ms, wait_ms)
+        copy.pool = size
         return copy
 
     def _copy(self) -> Database:
@@ -201,7 +202,8 @@ class Database(SqlContext):
             features=self.features,
             schema=self.schema,
         )
-        copy.trust, copy.round_trip = self.trust, self.round_trip
+        copy.trust = self.trust
+        copy.round_trip = self.round_trip
         return copy
 
     # --- running functions of the store -------------------------------------------------------------------
@@ -435,7 +437,9 @@ class Database(SqlContext):
         """Close every connection of this process that needs no event loop. The next use opens new ones."""
         with self._lock:
             self._after_fork()
-            closing, self._engine, self._block_engine = (self._engine, self._block_engine), None, None
+            closing = (self._engine, self._block_engine)
+            self._engine = None
+            self._block_engine = None
             writer, self._writer = self._writer, None
         if writer is not None:
             writer.stop()

@@ -93,7 +93,8 @@ def _log_in(db: SqlContext, connect: Callable[[Any], Any], record: Any, *, is_cu
     if is_custom and sockets.user.get() is None and sockets.current_deadline.get() is None:
         run()  # outside a worker, the application's creator and listeners may read this thread's state
         return opened.result()
-    thread, is_done = threading.Thread(target=copy_context().run, args=(run,), name="rowlock-login", daemon=True), False
+    thread = threading.Thread(target=copy_context().run, args=(run,), name="rowlock-login", daemon=True)
+    is_done = False
     try:
         try:
             thread.start()
@@ -132,7 +133,8 @@ def plain_engine(db: SqlContext, target: Target, **options: Any) -> Engine:
 
 
 def _engine(db: SqlContext, target: Target, rules: PoolRules, *, is_async: bool) -> Engine:
-    given, for_handlers = _given(db, target, is_async=is_async), rules.for_handlers
+    given = _given(db, target, is_async=is_async)
+    for_handlers = rules.for_handlers
 
     def direct(template: Engine, pool: PoolRules | None) -> _OwnEngine:
         engine = _recreated(db, template, pool, is_given=given is not None)

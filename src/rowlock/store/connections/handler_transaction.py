@@ -180,7 +180,8 @@ class HandlerTransaction:
         """Make the server end this session if it is silent. Use `local` if it belongs to a pooler or a framework."""
         if self.timeout_s is None:
             return
-        seconds, connector = ceil(self.timeout_s) + MARGIN_S, self.db.dialect.connector
+        seconds = ceil(self.timeout_s) + MARGIN_S
+        connector = self.db.dialect.connector
         limit = connector.limit_silence(seconds, local=local, has_session_locks=self.has_session_locks)
         if limit is None or self.sync.info.get(_LIMIT) == limit:
             return

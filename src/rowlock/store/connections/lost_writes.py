@@ -203,7 +203,8 @@ def _on_begin(session: Session, begun: SessionTransaction, conn: Connection) -> 
         return
     if earlier := _transactions.pop(conn, None):  # several sessions can share a connection
         earlier.stop_watching()
-    history, block = _histories.get(session), _block_of(session)
+    history = _histories.get(session)
+    block = _block_of(session)
     follows_commit = history is not None and history.identity_map is session.identity_map
     if not follows_commit and block is None:
         return

@@ -39,7 +39,8 @@ from rowlock.store.sql_context import begin_writing
 
 T = TypeVar("T")
 OWN_RETRIES = 20
-CHANGE, ENQUEUE = "a change of jobs", "an enqueue"
+CHANGE = "a change of jobs"
+ENQUEUE = "an enqueue"
 
 
 class On(Enum):

@@ -49,7 +49,9 @@ FIRST_BACKOFF_S = 0.05
 GROWTH_BACKOFF_S = 30.0
 """The longest such pause in a pool whose open connections can do the work."""
 # The entries in a connection's `info`, with monotonic times.
-TAKEN_AT, USED_AT, WRITABLE_AT = "rowlock_taken", "rowlock_used", "rowlock_writable"
+TAKEN_AT = "rowlock_taken"
+USED_AT = "rowlock_used"
+WRITABLE_AT = "rowlock_writable"
 
 
 class PoolerFound(Exception):  # noqa: N818 - control flow, not an error
@@ -76,7 +78,9 @@ class PacedPool(Pool):
 
     def __init__(self, db: SqlContext, rules: PoolRules, creator: Any, **options: Any) -> None:
         super().__init__(creator, **options)
-        self._db, self._rules, self._options = db, rules, options
+        self._db = db
+        self._rules = rules
+        self._options = options
         self._trust = Trust()
         """The failures that say nothing about other pools, such as a caller's own timeout."""
         self._lock = threading.RLock()  # the garbage collector can return a connection at any time
@@ -88,7 +92,8 @@ class PacedPool(Pool):
         self._logins: dict[object, float] = {}
         """When each login in progress began."""
         self._failure: RowlockError | None = None
-        self._failed_at, self._backoff_s = -inf, 0.0
+        self._failed_at = -inf
+        self._backoff_s = 0.0
         self._was_timeout = False
         self._login_s = 0.0
         self._shrinking: threading.Timer | asyncio.TimerHandle | asyncio.Task[bool] | None = None
@@ -124,7 +129,9 @@ class PacedPool(Pool):
     # --- taking a connection ------------------------------------------------------------------------------
 
     def _do_get(self) -> ConnectionPoolEntry:
-        began_at, call, is_retry = monotonic(), object(), False
+        began_at = monotonic()
+        call = object()
+        is_retry = False
         tried_at = began_at
         while True:
             try:
@@ -204,7 +211,8 @@ class PacedPool(Pool):
 
     def _log_in(self, call: object) -> ConnectionPoolEntry | None:
         """Open a connection. Return None if that fails, but the call can wait for one that is open."""
-        began_at, is_needed = monotonic(), self._rules.for_worker and not self.opened_at
+        began_at = monotonic()
+        is_needed = self._rules.for_worker and not self.opened_at
         try:
             entry = self._create_connection()
         except Exception as error:
@@ -213,7 +221,9 @@ class PacedPool(Pool):
                 raise
             failure = connect_error(self._db, error)
         else:
-            self.opened_at[entry], self._failure, self._backoff_s = began_at, None, 0.0
+            self.opened_at[entry] = began_at
+            self._failure = None
+            self._backoff_s = 0.0
             self._login_s = monotonic() - began_at
             if is_needed:
                 self._db.trust.note_needed_login(failed=False)
@@ -262,7 +272,8 @@ class PacedPool(Pool):
 
     def _passes_check(self, entry: ConnectionPoolEntry) -> bool:
         """Return whether a connection can be used. If not, close it."""
-        is_new, passes = USED_AT not in entry.info, False
+        is_new = USED_AT not in entry.info
+        passes = False
         entry.info[TAKEN_AT] = monotonic()
         try:
             if is_new:
@@ -341,7 +352,9 @@ class PacedPool(Pool):
             self._shrink_later()
 
     def _shrink_later(self) -> None:
-        keep, idle_s, after_s = self._rules.keep, MAX_IDLE_S, MAX_IDLE_S / 2
+        keep = self._rules.keep
+        idle_s = MAX_IDLE_S
+        after_s = MAX_IDLE_S / 2
         if self._db.max_idle_s is not None and not self._dialect.is_async:
             keep = 0  # a host's other processes may need the connections
             idle_s = 0.0

@@ -121,7 +121,8 @@ def pick_all(databases: Mapping[str, Database], name: str | None) -> list[Databa
 @contextmanager
 def current_schema(schema: str | None) -> Generator[None]:
     """Make a tenant schema the default during the block. None is the main schema."""
-    outer, block = _current_block.get(), _SchemaBlock(schema)
+    outer = _current_block.get()
+    block = _SchemaBlock(schema)
     _current_block.set(block)
     try:
         yield

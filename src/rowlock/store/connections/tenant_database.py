@@ -33,7 +33,8 @@ class TenantDatabase(Database):
             schema=schema,
         )
         self.parent = parent
-        self.declared_name, self.tenant = parent.name, schema
+        self.declared_name = parent.name
+        self.tenant = schema
         self._renews = parent._renews  # noqa: SLF001 - the same attribute of the base class
         parent.share_connections(self)
 

@@ -45,7 +45,8 @@ class WorkerConnections(LoopEngine):
             self._turns.release(query.line)
 
     def _run(self, query: Query, call: Callable[[Connection], T]) -> T:
-        asked_at, conn = monotonic(), self._take()
+        asked_at = monotonic()
+        conn = self._take()
         try:
             _extend(query.deadline, asked_at)
             conn.info[TAKEN_AT] = monotonic()
@@ -57,7 +58,8 @@ class WorkerConnections(LoopEngine):
         # Only the statements of `direct.py` leave no state in SQLAlchemy. Any other begins its transaction.
         is_clean = not (conn.in_transaction() or conn.invalidated or conn.closed)
         if self._keeps_one and is_clean and self._kept is None and not self.pool.is_wanted:
-            self._kept, conn.info[USED_AT] = conn, monotonic()
+            conn.info[USED_AT] = monotonic()
+            self._kept = conn
         else:
             conn.close()
         return result
@@ -73,7 +75,8 @@ class WorkerConnections(LoopEngine):
     def _give_back(self) -> None:
         conn, self._kept = self._kept, None
         if conn is not None:
-            info, used_at = conn.info, conn.info[USED_AT]
+            info = conn.info
+            used_at = conn.info[USED_AT]
             conn.close()
             info[USED_AT] = used_at  # it has been idle since then, not since the checkin
 

@@ -175,7 +175,9 @@ class Dialect(ABC):
         suspects: Admit,
     ) -> list[Claimed]:
         """Claim the candidates. If other workers took or locked some, read more to fill the limit."""
-        claimed, tried, window = list[Claimed](), set[int](), limit
+        claimed = list[Claimed]()
+        tried = set[int]()
+        window = limit
         while True:
             untried = [each for each in candidates if each.id not in tried]
             if chosen := suspects.among(untried, lambda each: each.suspicion):
@@ -398,7 +400,8 @@ class Dialect(ABC):
 
         This reads no job of a version that `source` lacks, and takes no lock.
         """
-        due, future = {key: list[Candidate]() for key in limits}, list[Candidate]()
+        due = {key: list[Candidate]() for key in limits}
+        future = list[Candidate]()
         known = [each for each in self.pending_versions(conn).items() if each[0] in source.versions.lease_ms]
         for (version, sample_id), (key, left) in product(known, limits.items()):
             jobs, values = self.jobs_of_version(version, sample_id)

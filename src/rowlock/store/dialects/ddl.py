@@ -135,7 +135,8 @@ class PostgreSQLDdl(Ddl):
 
     def _condition(self, check: str) -> str:
         """Write `state IN ('dead', 'blocked')` with one constant: `state = ANY ('{dead, blocked}')`."""
-        words, operators = r" (NOT IN|IN) \(('\w+'(?:, '\w+')*)\)", {"IN": "= ANY", "NOT IN": "<> ALL"}
+        words = r" (NOT IN|IN) \(('\w+'(?:, '\w+')*)\)"
+        operators = {"IN": "= ANY", "NOT IN": "<> ALL"}
         return re.sub(words, lambda found: f" {operators[found[1]]} ('{{" + found[2].replace("'", "") + "}')", check)
 
     def _string(self, kind: Any) -> str:
@@ -216,7 +217,8 @@ class SQLiteDdl(Ddl):
 
     def column(self, column: Column[Any]) -> str:
         # One constraint for each column: an update evaluates only those of the columns that it changes.
-        name, definition = column.name, super().column(column)
+        name = column.name
+        definition = super().column(column)
         if isinstance(column.type, Instant):
             seconds = f"substr({name}, 1, 19)"
             return (

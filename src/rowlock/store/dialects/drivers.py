@@ -35,7 +35,8 @@ class _Cursor:
         self._rows = iter(rows)
 
     def executemany(self, sql: str, many: Iterable[Any]) -> None:
-        self.description, self.rowcount = None, sum(self.connection.run(sql, params)[2] for params in many)
+        self.rowcount = sum(self.connection.run(sql, params)[2] for params in many)
+        self.description = None
 
     def fetchone(self) -> Any:
         return next(self._rows, None)
@@ -177,7 +178,8 @@ class _Psycopg(_Psycopg2):
 
 
 class _AsyncPsycopg(_Psycopg):
-    scheme, is_async = "postgresql+psycopg_async", True
+    scheme = "postgresql+psycopg_async"
+    is_async = True
 
     def run(self, *statement: Any) -> Rows:
         cursor = await_only(self._plain_cursor("AsyncCursor").execute(*statement))
@@ -206,7 +208,8 @@ def _psycopg_cursor(name: str, *, needs_loader: bool) -> Any:
 
 
 class _Asyncpg(Driver):
-    scheme, is_async = "postgresql+asyncpg", True
+    scheme = "postgresql+asyncpg"
+    is_async = True
 
     def __init__(self, raw: Any) -> None:
         self.autocommit = not raw.is_in_transaction()  # a pool's proxy raises if it was released
@@ -217,7 +220,8 @@ class _Asyncpg(Driver):
         return self.driver_connection
 
     def run(self, sql: str, params: Any = ()) -> Rows:
-        raw, asyncpg = self.driver_connection, import_module("asyncpg")
+        raw = self.driver_connection
+        asyncpg = import_module("asyncpg")
         plain = {"ignore_custom_codec": True, "record_class": asyncpg.Record}  # no public method takes the first
         try:
             raw._check_open()  # noqa: SLF001
@@ -247,7 +251,8 @@ class _Asyncpg(Driver):
 
     async def _fail_transaction(self) -> None:
         # anyio cancels the caller's task again at every await, so the statement needs a task of its own.
-        raw, loop = self.driver_connection, asyncio.get_running_loop()
+        raw = self.driver_connection
+        loop = asyncio.get_running_loop()
         task = loop.create_task(raw.execute("ROLLBACK" if self.autocommit else "SELECT 1 / 0"))
         task.add_done_callback(lambda _: task.cancelled() or task.exception())  # or asyncio would log the error
         deadline = loop.time() + GRACE_S

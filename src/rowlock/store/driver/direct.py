@@ -47,7 +47,8 @@ def fetch(conn: Connection, statement: TextClause | TextualSelect, params: Mappi
         return _named(result.keys(), result.all())
     query = _query(statement, conn.dialect.paramstyle)
     values = params if query.order is None else tuple([params[name] for name in query.order])
-    raw, cursor = conn.connection, None
+    raw = conn.connection
+    cursor = None
     try:
         cursor = raw.cursor()
         cursor.execute(query.sql, values)
@@ -127,7 +128,8 @@ def _takes_scripts(conn: Connection) -> bool:
 
 
 def _send(conn: Connection, sql: str, params: Params, statements: int) -> list[Result]:
-    raw, cursor = conn.connection, None
+    raw = conn.connection
+    cursor = None
     try:
         cursor = raw.cursor()
         cursor.execute(sql, params)

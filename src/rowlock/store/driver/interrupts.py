@@ -40,8 +40,10 @@ def cancellable(call: Awaitable[T]) -> Generator[Any, None, T]:
     This steps through the call as a task would, because a task of its own would slow down every statement.
     A timeout inside the call cancels the task, too. But it takes that back, so the task's count tells the two apart.
     """
-    steps, task = call.__await__(), cast("asyncio.Task[Any]", asyncio.current_task())
-    loop, earlier = task.get_loop(), task.cancelling()
+    steps = call.__await__()
+    task = cast("asyncio.Task[Any]", asyncio.current_task())
+    loop = task.get_loop()
+    earlier = task.cancelling()
     cancelled = thrown = None
     again_at = 0.0
     try:
@@ -53,7 +55,9 @@ def cancellable(call: Awaitable[T]) -> Generator[Any, None, T]:
             try:
                 thrown = yield future
             except asyncio.CancelledError as error:
-                cancelled, thrown, again_at = cancelled or error, error, loop.time() + GRACE_S
+                again_at = loop.time() + GRACE_S
+                cancelled = cancelled or error
+                thrown = error
             except BaseException as error:  # noqa: BLE001 - the call gets it
                 thrown = error
             if timer is not None:
@@ -149,14 +153,16 @@ def _on_error(context: ExceptionContext) -> BaseException | None:
     if conn is None or not (_GUARDED in conn.get_execution_options() or conn in _joined):
         return None
     raw = None if conn.closed or conn.invalidated else conn.connection.driver_connection
-    error, wrapper = interrupt_in(context.original_exception, conn.dialect, raw), context.sqlalchemy_exception
+    error = interrupt_in(context.original_exception, conn.dialect, raw)
+    wrapper = context.sqlalchemy_exception
     if error is None:
         return None
     if wrapper is not None and not isinstance(wrapper, DBAPIError):  # nothing was sent yet
         is_rowlocks = direct.OWN in conn.get_execution_options() or conn in _joined
         return error if is_rowlocks and not isinstance(error, _BAD_VALUE) else None
     if raw is not None and (not isinstance(error, _BAD_VALUE) or _may_be_busy(conn, raw, error)):
-        context.is_disconnect, context.invalidate_pool_on_disconnect = True, False
+        context.is_disconnect = True
+        context.invalidate_pool_on_disconnect = False
         if conn.dialect.driver != "asyncpg":  # it cancels the statement on the server while it closes
             abort(conn)
     return None if wrapper is None else error

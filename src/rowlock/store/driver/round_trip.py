@@ -42,9 +42,12 @@ class RoundTrip:
     def note_answer(self, took_s: float) -> None:
         """Record how long a request took."""
         now = monotonic()
-        self.seconds, self._fastest_s = min(self.seconds, took_s), min(self._fastest_s, took_s)
+        self.seconds = min(self.seconds, took_s)
+        self._fastest_s = min(self._fastest_s, took_s)
         if now >= self._window_ends_at:
-            self.seconds, self._fastest_s, self._window_ends_at = self._fastest_s, inf, inf
+            self.seconds = self._fastest_s
+            self._fastest_s = inf
+            self._window_ends_at = inf
         elif self._window_ends_at == inf:  # it begins with an answer, so those that one stall has delayed can't fill it
             self._window_ends_at = now + WINDOW_S
 

@@ -38,12 +38,14 @@ class Trust:
 
     def note_read_only(self) -> None:
         """Record that the server refused a write. New connections may reach the new primary."""
-        self._replaced_at, self._was_read_only = monotonic(), True
+        self._replaced_at = monotonic()
+        self._was_read_only = True
 
     def note_recovery(self) -> None:
         """Record the end of an outage. Sessions that began on a read-only server can stay read-only forever."""
         if self._was_read_only:
-            self._replaced_at, self._was_read_only = monotonic(), False
+            self._replaced_at = monotonic()
+            self._was_read_only = False
 
     def note_needed_login(self, *, failed: bool) -> None:
         """Record the result of a login for a worker's pool that had no connection."""

@@ -26,7 +26,8 @@ MIN_BACKLOG = 200
 def prepared(conn: Connection, db: SqlContext, source: Source) -> Source:
     """Return the source to poll or claim with. This sends statements only when a check is due."""
     ensure_stored(conn, db, source.versions)
-    seen, host_now = db.backlogs, db.clock.host_now()
+    seen = db.backlogs
+    host_now = db.clock.host_now()
     if is_check_due(db, seen.read_at, host_now):
         seen = db.backlogs = Backlogs(host_now, db.dialect.pending_versions(conn))
     key = source.queue, source.versions.id
@@ -39,7 +40,8 @@ def _is_behind_backlog(conn: Connection, db: SqlContext, source: Source) -> bool
     unknown = [each for each in db.backlogs.versions.items() if each[0] not in source.versions.lease_ms]
     if not unknown:
         return False
-    now, count = database_now(conn, db), 0
+    now = database_now(conn, db)
+    count = 0
     for version, sample_id in unknown:
         for each in due_ranges(conn, db, version, sample_id, now, source.queue):
             if (count := count + each.count_up_to(conn, MIN_BACKLOG)) >= MIN_BACKLOG:
@@ -82,11 +84,13 @@ def due_ranges(
     following = [" ".join([*same[:n], compared(column, ">"), order_from(n)]) for n, column in enumerate(columns)]
     steps = [order_from(0)]
     if queue is not None:
-        steps, values = [f"AND queue = :queue {order_from(1)}"], values | {"queue": queue}
+        steps = [f"AND queue = :queue {order_from(1)}"]
+        values = values | {"queue": queue}
         del following[0]
     while steps:
         select = f"SELECT id, queue, run_at, run_at <= :until AS is_due {jobs} {steps.pop()} LIMIT 1"
         for first in fetch(conn, text(select), values):
-            steps, values = list(following), values | {"previous": first.id}
+            steps = list(following)
+            values = values | {"previous": first.id}
             if first.is_due:
                 yield DueRange(first, f"{jobs} {' '.join(same)} AND run_at <= :until ORDER BY run_at", values)

@@ -136,7 +136,8 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], exi
     handled = {row.id for row in rows if row.compensation != Compensation.PAST_POINT}
     deleted_jobs = set(ids) - existing
     forget(conn, db, handled | deleted_jobs)
-    state, category = State.CANCELLED, ErrorCategory.CANCELLED
+    state = State.CANCELLED
+    category = ErrorCategory.CANCELLED
     return [MovedJob(row.id, row.job, row.queue, row.attempt, state, category, row.token) for row in ending]
 
 

@@ -82,7 +82,8 @@ class Capacity:
     """How many records can still start, by their lock and limit."""
 
     def __init__(self, conn: Connection, db: SqlContext) -> None:
-        self._conn, self._db = conn, db
+        self._conn = conn
+        self._db = db
         self._in_work: Counter[tuple[str, str | None]] = Counter()
         self._queues: defaultdict[tuple[str, str | None], set[str]] = defaultdict(set)
         self._starts: dict[str, tuple[int, Any]] = {}
@@ -132,7 +133,8 @@ class Capacity:
         self.look_up([limit])
         if self.left(None, limit):
             return None
-        numbers, running = self._values_of(limit), self._in_work["limit", limit]
+        numbers = self._values_of(limit)
+        running = self._in_work["limit", limit]
         if numbers is _UNKNOWN:
             return "no worker that declares it has started yet"
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
@@ -178,7 +180,8 @@ class Capacity:
         started = Counter(name for name in limits if name and self._values_of(name).rate is not None)
         if not started:
             return
-        dialect, params = self._db.dialect, self._db.now_params()
+        dialect = self._db.dialect
+        params = self._db.now_params()
         self._conn.execute(text(f"DELETE FROM rowlock_rate WHERE until <= {dialect.scan_now(self._db)}"), params)
         until = dialect.plus_ms(dialect.now(self._db), ":every_ms")
         self._conn.execute(

@@ -45,7 +45,8 @@ class Insertion:
         self, db: SqlContext, job: InsertPolicy, requests: Sequence[EnqueueRequest], *, exact: bool = False
     ) -> None:
         self._db = db
-        self.job, self.requests = job, requests
+        self.job = job
+        self.requests = requests
         self._deadline = time.monotonic() + db.wait_ms / 1000
         self._prefix = secrets.token_hex(12)
         self._rows = [
@@ -139,7 +140,8 @@ class Insertion:
         INSERT never blocks. An error on the caller's connection is returned instead of raised, so that `own` isn't
         invalidated.
         """
-        hooks, names = self._db.dialect.enqueue, self.job.names
+        hooks = self._db.dialect.enqueue
+        names = self.job.names
         while self._keyed:
             missing = sorted(self._keyed)
             with hooks.lock_keys(own, self._db, names[0], missing):

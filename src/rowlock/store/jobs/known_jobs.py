@@ -140,7 +140,8 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
 
 def last_announced(conn: Connection, db: SqlContext, version: JobVersion) -> datetime | None:
     """Return when a worker last announced this job version, or None if none has in the last 30 days."""
-    c, keys = schema.known_job.c, [_key(version), _key(JobVersion(version.job, without_marks(version.fingerprint)))]
+    c = schema.known_job.c
+    keys = [_key(version), _key(JobVersion(version.job, without_marks(version.fingerprint)))]
     return conn.scalar(select(c.announced_at).where(c.pair.in_(keys)).order_by(c.announced_at.desc()).limit(1))
 
 

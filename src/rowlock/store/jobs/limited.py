@@ -90,7 +90,10 @@ class _Claim:
     """One claim under the limit lock."""
 
     def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: Admit) -> None:
-        self._conn, self._db, self._source, self._suspects = conn, db, source, suspects
+        self._conn = conn
+        self._db = db
+        self._source = source
+        self._suspects = suspects
         self._capacity = Capacity(conn, db)
         self._lists = WaitLists(conn, db, source, self._capacity)
         self._locked = set[int]()
@@ -161,7 +164,9 @@ class _Claim:
         """
         self._capacity.look_up({each.limit_name for each in front})
         too_early = self._ids_out_of_turn(front)
-        chosen, blocked, out_of_turn = list[Candidate](), list[Candidate](), list[Candidate]()
+        chosen = list[Candidate]()
+        blocked = list[Candidate]()
+        out_of_turn = list[Candidate]()
         plain = 0
         for each in front:
             if len(chosen) + plain >= limit:

@@ -36,7 +36,8 @@ def id_in_line(db: SqlContext, place: int = 1) -> str:
 
 def in_line(conn: Connection, db: SqlContext, ids: Collection[int], place: int = 1) -> dict[int, int]:
     """Return for each of these jobs the id at this `place` among those of its lock. Leave out jobs without one."""
-    dialect, found = db.dialect, dict[int, int]()
+    dialect = db.dialect
+    found = dict[int, int]()
     for part in batched(list(ids), dialect.max_batch):
         statement = f"""
 SELECT t.id, {id_in_line(db, place)} AS other_id
@@ -71,7 +72,8 @@ def release_successors(conn: Connection, db: SqlContext, started: Collection[int
 
 def _move(conn: Connection, db: SqlContext, ids: Collection[int], *, only_if: str, to: str) -> dict[int, str]:
     """Change the wait key of these pending jobs, except locked ones. Return the queues of the changed ones by id."""
-    dialect, moved = db.dialect, dict[int, str]()
+    dialect = db.dialect
+    moved = dict[int, str]()
     for part in batched(list(ids), dialect.max_batch):
         lock = f"{dialect.select_jobs('id, queue', part, 'pending')} AND {only_if} {dialect.skip_locked()}"
         queues = {row.id: as_str(row.queue) for row in fetch(conn, uncached(lock))}

@@ -54,7 +54,8 @@ def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
     refresh = db.dialect.or_update("set_id, job, fingerprint", "lease_ms", "stored_at")
     ordered = sorted(versions.lease_ms.items())  # a consistent order prevents deadlocks
     for part in batched(ordered, db.dialect.max_batch):
-        rows, params = list[str](), {"set_id": versions.id, "stored_at": stored_at}
+        rows = list[str]()
+        params = {"set_id": versions.id, "stored_at": stored_at}
         for n, ((job, fingerprint), lease_ms) in enumerate(part):
             rows.append(f"(:set_id, :job{n}, :fingerprint{n}, {lease_ms}, :stored_at)")
             params |= {f"job{n}": job, f"fingerprint{n}": fingerprint}

@@ -76,7 +76,10 @@ class WaitLists:
     """
 
     def __init__(self, conn: Connection, db: SqlContext, source: Source, capacity: Capacity) -> None:
-        self._conn, self._db, self._source, self._capacity = conn, db, source, capacity
+        self._conn = conn
+        self._db = db
+        self._source = source
+        self._capacity = capacity
         self.ready: list[WaitList] = []
         """Lists whose first job can start."""
         self.to_reserve: list[WaitList] = []
@@ -95,7 +98,9 @@ class WaitLists:
 
     def _read(self) -> list[Any]:
         """Read open lists until more than `MAX_LISTS` of them have capacity, or there are no more."""
-        db, capacity, limit = self._db, self._capacity, 2 * MAX_LISTS
+        db = self._db
+        capacity = self._capacity
+        limit = 2 * MAX_LISTS
         statement = cached_text(f"""
 SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_since FROM rowlock_wait_list
  WHERE queue = :queue AND opens_at <= {db.dialect.scan_now(db)} AND {NOT_PAUSED} ORDER BY opens_at LIMIT :limit""")
@@ -108,7 +113,9 @@ SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_sinc
             limit *= 8
 
     def _yield_to_other_queues(self, own: Sequence[Any]) -> None:
-        dialect, capacity, queue = self._db.dialect, self._capacity, self._source.queue
+        dialect = self._db.dialect
+        capacity = self._capacity
+        queue = self._source.queue
         now = dialect.scan_now(self._db)
         statement = cached_text(f"""
 SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_list w
@@ -165,7 +172,8 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
 
     def park(self, blocked: Sequence[Candidate]) -> set[int]:
         """Move jobs that can't start to their wait lists. Return the ids of locked rows, which are skipped."""
-        conn, dialect = self._conn, self._db.dialect
+        conn = self._conn
+        dialect = self._db.dialect
         lists = {each.id: self._list_for(each) for each in blocked}
         skipped = set(lists)
         self._save(set(lists.values()))
@@ -181,7 +189,8 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         """Create these lists if they are new, and write when to check them again."""
         if not full:
             return
-        dialect, queue = self._db.dialect, self._source.queue
+        dialect = self._db.dialect
+        queue = self._source.queue
         opens_at = {
             each: self._capacity.opens_at(each.limit_name) or self._now for each in full if self.needs_reservation(each)
         }
@@ -198,7 +207,8 @@ VALUES (:wait_key, :queue, :job, :fingerprint, :lock_name, :limit_name, :opens_a
             self._update(opens_at, waiting_since=func.coalesce(since, literal(self._now, since.type)))
 
     def _update(self, lists: Collection[WaitList], **values: object) -> None:
-        keys, size = [each.wait_key for each in lists], self._db.dialect.max_batch
+        keys = [each.wait_key for each in lists]
+        size = self._db.dialect.max_batch
         for part in batched(keys, size):
             named = schema.wait_list.c.wait_key.in_(part)
             self._conn.execute(schema.wait_list.update().where(named).values(values))

@@ -163,7 +163,8 @@ class Backfill(SchemaChange):
     def statements(self, conn: Connection, db: SqlContext, _there: set[str]) -> list[str]:
         if not db.dialect.catalog.has_table(conn, db, self.table):  # the script creates it
             return [self._update(db, "> 0")]
-        updates, position = list[str](), 0
+        updates = list[str]()
+        position = 0
         while len(ids := self._page(conn, db, position)) == self.batch_size:
             updates.append(self._update(db, f"BETWEEN {position + 1} AND {ids[-1]}"))
             position = ids[-1]
@@ -181,7 +182,8 @@ class Backfill(SchemaChange):
         return conn.exec_driver_sql(page).scalars().all()
 
     def _update(self, db: SqlContext, ids: str) -> str:
-        assignments, where = _written(self.assignments, db), _written(self.where, db)
+        assignments = _written(self.assignments, db)
+        where = _written(self.where, db)
         return f"UPDATE {db.dialect.in_schema(db, self.table)} SET {assignments} WHERE id {ids} AND ({where})"
 
 
@@ -198,7 +200,8 @@ class CreateIndex(SchemaChange):
     @override
     def statements(self, conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
         # An interrupted build on PostgreSQL leaves an invalid index with this name.
-        drop, catalog = DropIndex(self.table, self.index.name).statements(conn, db, there), db.dialect.catalog
+        drop = DropIndex(self.table, self.index.name).statements(conn, db, there)
+        catalog = db.dialect.catalog
         if not catalog.definitions.shape(self.index)[0]:
             return drop
         there.add(self.index.name)
@@ -253,7 +256,8 @@ def _within_leases(conn: Connection, db: SqlContext, lock_wait_s: float) -> floa
     default_s = db.dialect.catalog.online_ddl.lock_wait_s
     if lock_wait_s <= default_s or not db.dialect.catalog.has_table(conn, db, schema.job.name):
         return lock_wait_s
-    now, expiry = database_now(conn, db), schema.job.c.lease_expires_at
+    now = database_now(conn, db)
+    expiry = schema.job.c.lease_expires_at
     next_expiry = conn.scalar(select(func.min(expiry)).where(text("state = 'running'"), expiry > now))
     if next_expiry is None:
         return lock_wait_s

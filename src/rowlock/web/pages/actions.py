@@ -61,7 +61,9 @@ def preview(page: PageContext) -> Response:
         raise HTTPException(
             403, f"{page.access.name} has read-only access. Ask an administrator for permission to make changes."
         )
-    action, chosen, filter = _action(page), page.selected_ids(), job_filter(page)
+    action = _action(page)
+    chosen = page.selected_ids()
+    filter = job_filter(page)
     max_jobs = MAX_IDS if action == "purge" else MAX_CHANGED
     found: dict[str, list[int]] = {}
 
@@ -111,13 +113,15 @@ def _changeable(
 
 def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[int]]) -> Response:
     """Apply the action to the next chunk of previewed jobs. If more remain, show a progress form that continues."""
-    filter, method = job_filter(page), _method(page, action)
+    filter = job_filter(page)
+    method = _method(page, action)
     changed, skipped = (whole_number(page.param(name)) or 0 for name in ("changed", "skipped"))
     ids, rest = split({page.checked_schema(name): own for name, own in previewed.items()}, MAX_CHANGED)
     results: dict[str, BulkResult] = page.scope.each(
         lambda name: method(ids=ids[name], by=page.by, detached=True, database=name, **filter), ids
     )
-    done, tried = sum_results(results), size({name: ids[name] for name in results})
+    done = sum_results(results)
+    tried = size({name: ids[name] for name in results})
     changed += done.count
     skipped += tried - done.count - done.conflicts
     # Give up on a schema that has failed. The form carries its name to the last answer.
@@ -150,7 +154,8 @@ def _to_job(page: PageContext, database: str, id: int, message: str) -> Response
 
 def change(page: PageContext) -> Response:
     """Apply an action to the previewed jobs that still match the filter, or to one job without a preview."""
-    action, ids = _action(page), page.selected_ids()
+    action = _action(page)
+    ids = page.selected_ids()
     if previewed := page.param("previewed"):
         return _change_previewed(page, action, unpack(previewed))
     if size(ids) != 1:

@@ -140,7 +140,8 @@ def _actions(record: JobRecord, phase: State | Phase | Ending, why: Explanation,
 
 def job(page: PageContext, refusal: str | None = None) -> Response:
     """Show one record: what happened, what happens next, and its attempts. `refusal` is the signal form's error."""
-    id, records = int(page.path["id"]), page.views.jobs
+    id = int(page.path["id"])
+    records = page.views.jobs
     found = records.get(id, database=page.database)
     record = visible_record(page.access, found)
     why = records.explain(id, error_text=page.access.payloads, database=page.database)
@@ -187,7 +188,8 @@ def job(page: PageContext, refusal: str | None = None) -> Response:
 
 def change_signals(page: PageContext) -> Response:
     """Send or discard a signal, with a form on a job's page."""
-    id, name = int(page.path["id"]), page.raw_param("signal") or ""
+    id = int(page.path["id"])
+    name = page.raw_param("signal") or ""
     steps = Steps(cast("Any", page.views.app))
     if (unread := whole_number(page.param("discard"))) is not None:
         steps.discard_signal(id, unread, by=page.by, detached=True, database=page.database)
@@ -195,7 +197,8 @@ def change_signals(page: PageContext) -> Response:
     # A form answers only the wait that its page has shown. As `dedupe`, the token also covers simultaneous answers.
     token = page.param("wait") if name == page.raw_param("awaited") else None
     if token is not None:
-        record, saved = page.views.jobs.get(id, database=page.database), steps.get(id, database=page.database)
+        record = page.views.jobs.get(id, database=page.database)
+        saved = steps.get(id, database=page.database)
         if _open_wait(record, saved, page.db.run(database_now)) != OpenWait(name, token):
             raise HTTPException(409, "Nothing was sent, because that step has got its answer or timed out meanwhile.")
     try:

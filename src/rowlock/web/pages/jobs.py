@@ -56,7 +56,8 @@ def job_rows(page: PageContext, found: Sequence[tuple[str, JobRecord]]) -> list[
     """Return the rows that `job_table.html` shows, for jobs with their database names."""
 
     def rows_in(name: str) -> dict[int, JobRow]:
-        db, own = page.scope.databases[name], [each for database, each in found if database == name]
+        db = page.scope.databases[name]
+        own = [each for database, each in found if database == name]
         now = db.run(database_now)
         payloads = db.run(records.payload_prefixes, [each.id for each in own]) if page.access.payloads else {}
         return {
@@ -76,7 +77,8 @@ def job_rows(page: PageContext, found: Sequence[tuple[str, JobRecord]]) -> list[
 
 def jobs(page: PageContext) -> Response:
     """List jobs. The filters are in the URL, so that a link shows the same to others."""
-    filter, scope = job_filter(page), page.scope
+    filter = job_filter(page)
+    scope = page.scope
     cursor = Cursor(scope, page.param("after"))
     wanted = checked_filter(page.views.app, **filter)
     live = not (wanted.search or page.param("deep"))
@@ -112,7 +114,8 @@ def _tab_counts(
     def read(conn: Connection, db: Database) -> dict[str, _Tab]:
         if replace(wanted.without("queue"), state=None, phase=None) == Filter():
             return _queue_counts(conn, db, page, wanted.values.get("queue"))
-        found, is_first = pages[db.name], cursor.after[db.name] is None
+        found = pages[db.name]
+        is_first = cursor.after[db.name] is None
         return _matches(conn, db, wanted, found, share(), all_listed=is_first and found.next is None)
 
     sums: dict[str, _Tab] = {}

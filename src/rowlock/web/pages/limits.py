@@ -37,7 +37,8 @@ def _problems(conn: Connection, db: Database) -> Iterator[Problem]:
 
 def change_limit(page: PageContext) -> Response:
     """Override a limit, or reset it to its declared values."""
-    name, api = page.raw_param("name") or "", page.views.limits
+    name = page.raw_param("name") or ""
+    api = page.views.limits
     is_reset = page.param("action") == "reset"
     values = {} if is_reset else {what: whole_number(page.param(what)) for what in ("concurrency", "rate")}
     if (schemas := confirmed_schemas(page)) is None:

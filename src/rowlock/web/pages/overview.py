@@ -52,8 +52,10 @@ def overview(page: PageContext) -> Response:
 
 def _of_all_schemas(page: PageContext) -> Response:
     """Read the counts and failures now. The other checks take many statements for each schema, so they are cached."""
-    started, scope = monotonic(), page.scope
-    sums, workers = survey_all(scope, page.views.app), live_workers(page)
+    started = monotonic()
+    scope = page.scope
+    sums = survey_all(scope, page.views.app)
+    workers = live_workers(page)
     status = page.views.status.get(monotonic() - started)
     cached = [] if status is None else list(_by_database(status))
     readable = scope.databases.keys() - scope.failed.keys()
@@ -85,7 +87,8 @@ def _by_database(status: Status) -> Iterator[Problem]:
 
 def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values: Any) -> Response:
     queues, groups = sums
-    pending, shown = [each.pending for each, _ in queues], cut_queues(queues)
+    pending = [each.pending for each, _ in queues]
+    shown = cut_queues(queues)
     return page.render(
         "overview.html",
         problems=[(each, _address(page, each)) for each in problems],

@@ -22,12 +22,14 @@ from rowlock.web.pages.cut import cut_queues
 
 def queues(page: PageContext) -> Response:
     """List the queues, or show the one with the name in the URL."""
-    name, states = page.raw_param("name"), (State.PENDING, State.RUNNING, *FAILED)
+    name = page.raw_param("name")
+    states = (State.PENDING, State.RUNNING, *FAILED)
     found, _ = survey_all(page.scope, page.views.app, states, failures=False, keep=name or MAX_ROWS)
     if name:
         found = [row for row in found if row[0].name == name] or [(QueueInfo(checked_queue(name), None, None, ()), [])]
     held = causes(page, lambda conn, db: QueueTablesFeature().problems(conn, db, page.views.app, MAX_WAIT))
-    shown, slots = cut_queues(found), live_slots(live_workers(page))
+    shown = cut_queues(found)
+    slots = live_slots(live_workers(page))
     return page.render(
         "queues.html", queues=shown, is_cut=len(shown) < len(found), name=name, slots=slots, problems=held
     )
@@ -43,7 +45,8 @@ def live_workers(page: PageContext) -> list[WorkerInfo]:
 
 def change_queue(page: PageContext) -> Response:
     """Pause or resume a queue."""
-    name, pausing = checked_queue(page.raw_param("name") or ""), page.param("action") == "pause"
+    name = checked_queue(page.raw_param("name") or "")
+    pausing = page.param("action") == "pause"
     if not pausing and page.param("action") != "resume":
         raise HTTPException(400, "There is no such action. Reload the page, and try again.")
     if (schemas := confirmed_schemas(page)) is None:

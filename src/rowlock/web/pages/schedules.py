@@ -23,7 +23,8 @@ PAGE_SIZE = 50
 
 def schedules(page: PageContext) -> Response:
     """List a page of schedules. The first page also reports broken, late and skipping ones."""
-    search, after = page.param("q"), page.param("after")
+    search = page.param("q")
+    after = page.param("after")
     found = page.views.schedules.list(search=search, after=after, limit=PAGE_SIZE + 1, database=page.db.name)
     return page.render(
         "schedules.html",
@@ -58,7 +59,9 @@ def _name(page: PageContext) -> str:
 
 def change_schedule(page: PageContext) -> Response:
     """Run, pause, resume, accept, forget or delete a schedule."""
-    name, action, api = _name(page), page.param("action"), page.views.schedules
+    name = _name(page)
+    action = page.param("action")
+    api = page.views.schedules
     match action:
         case "run":
             id = api.run(name, by=page.by, detached=True, database=page.db.name)

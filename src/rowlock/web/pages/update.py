@@ -29,7 +29,8 @@ def form(page: PageContext) -> Response:
 
 def update(page: PageContext) -> Response:
     """Change the values that the user has filled in."""
-    id, time = page.path["id"], page.param("run_at")
+    id = page.path["id"]
+    time = page.param("run_at")
     if time is not None and page.param("delay") is not None:
         raise HTTPException(400, "Fill in either a time or a delay, not both.")
     try:

@@ -18,9 +18,11 @@ from rowlock.web.pages.parameters import PAGE
 def workflows(page: PageContext) -> Response:
     """Show where the jobs of each workflow are, and the oldest at each position."""
     found = page.scope.read(count_positions, PAGE)
-    totals, is_whole = Counter[str](), dict[str, dict[str, bool]]()
+    totals = Counter[str]()
+    is_whole = dict[str, dict[str, bool]]()
     for database, own in found.items():
-        in_schema, listed = {each.position.job: each.in_workflow for each in own}, Counter[str]()
+        in_schema = {each.position.job: each.in_workflow for each in own}
+        listed = Counter[str]()
         for each in own:
             listed[each.position.job] += each.jobs
         totals.update(in_schema)

@@ -26,8 +26,10 @@ class RowAttempt(Attempt):
 
     def follow(self, batch: MultiRowAttempt) -> None:
         """Copy the times from the attempt that runs the handler."""
-        self.batch, self.deadline = batch, batch.deadline
-        self.begun, self.ended = batch.begun, batch.ended
+        self.batch = batch
+        self.deadline = batch.deadline
+        self.begun = batch.begun
+        self.ended = batch.ended
 
     def interrupt(self, reason: StopReason) -> None:
         """Stop the handler once all records of its batch are closed."""

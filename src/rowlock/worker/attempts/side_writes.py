@@ -92,7 +92,8 @@ class Watch:
 
     def add(self, session: Session) -> None:
         """Begin to watch a session."""
-        _uses[session].watch, self.earlier[session] = self, _changes(session)
+        self.earlier[session] = _changes(session)
+        _uses[session].watch = self
         if _has_other_users(session):
             self.shared.add(_uses[session])
         elif self.earlier[session] and session.autoflush:
@@ -124,7 +125,9 @@ class Watch:
 
     def close(self) -> bool:
         """Stop watching. Return whether any session, open or closed, has left a change unsaved."""
-        self.is_open, self._kept, sessions = False, [], self.earlier.sessions()
+        sessions = self.earlier.sessions()
+        self.is_open = False
+        self._kept = []
         for session in sessions:
             vars(session).pop("_close_impl", None)
             _uses[session].watch = None
@@ -137,7 +140,8 @@ class Watch:
 
     def _unsaved(self, session: Session) -> list[object]:
         """Return the objects of this database that were changed in the transaction, and haven't been flushed."""
-        earlier, unsaved = self.earlier[session], list[object]()
+        earlier = self.earlier[session]
+        unsaved = list[object]()
         for state, change in _changes(session).items():
             # Compare ids, because `==` fails for arrays and SQL expressions.
             is_new = list(map(id, change)) != list(map(id, earlier.get(state, ())))
@@ -224,7 +228,8 @@ def _on_transaction(session: Session, transaction: SessionTransaction) -> None:
 
 
 def _on_use(session: Session) -> None:
-    attempt, watch = current.get(), _watch_here()
+    attempt = current.get()
+    watch = _watch_here()
     if attempt is None and watch is None and _uses.get(session) is None:
         return
     if watch is not None and session is watch.transaction.orm_session:

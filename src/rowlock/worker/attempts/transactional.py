@@ -92,7 +92,8 @@ class TransactionalRun:
 
     async def arun(self) -> None:
         """Run an async handler in the current task."""
-        attempt, timeout_s = self._attempt, self._transactions.health.timeout_s
+        attempt = self._attempt
+        timeout_s = self._transactions.health.timeout_s
         try:
             async with AsyncExitStack() as stack:
                 transaction = await stack.enter_async_context(self._transactions.aopen(attempt, timeout_s))
@@ -158,7 +159,8 @@ class TransactionalRun:
         If a batch handler returns one outcome per record, its work is committed whatever those outcomes are.
         Before a commit, the attempts become `COMMITTING`. If a claim is lost, the outcome is dropped instead.
         """
-        attempt, end = self._attempt, self._attempt.end
+        attempt = self._attempt
+        end = self._attempt.end
         if not isinstance(end, (Returned, Raised)):
             return []
         if isinstance(end, Raised) and not is_outcome(end.error):  # a handler may also raise its outcome

@@ -46,7 +46,9 @@ class ClaimsInDoubt:
     """
 
     def __init__(self, slots: Slots, health: ServiceHealth, source: LeaseSource) -> None:
-        self._slots, self._health, self._source = slots, health, source
+        self._slots = slots
+        self._health = health
+        self._source = source
         self._claims: dict[ClaimTicket, _Claim] = {}
         self._searched_at = -inf
         self.task: asyncio.Task[None] | None = None
@@ -65,7 +67,8 @@ class ClaimsInDoubt:
             return claim.unseen(await sending)
         except Exception as error:
             is_refused = isinstance(error, DBAPIError) and not error.connection_invalidated
-            is_lost, claim.timed_out = ticket.is_used and not is_refused, isinstance(error, TimeoutError)
+            is_lost = ticket.is_used and not is_refused
+            claim.timed_out = isinstance(error, TimeoutError)
             raise
         finally:
             overdue.cancel()
@@ -104,7 +107,8 @@ class ClaimsInDoubt:
             await asyncio.sleep(min(self._slots.db.round_trip.spaced(Spacing.POLL, pause_s), MAX_PAUSE * shortest_s))
 
     async def _search(self) -> None:
-        db, tickets = self._slots.db, list(self._sent())
+        db = self._slots.db
+        tickets = list(self._sent())
         found = await db.aread(self._source.find_claimed, tickets) if tickets else []
         for ticket, records in zip(tickets, found, strict=True):
             if not records or (claim := self._claims.get(ticket)) is None:

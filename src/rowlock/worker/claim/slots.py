@@ -153,7 +153,8 @@ class Slots:
             self.held[attempt.token] = attempt
         self.open += len(attempts)
         unseen_s = monotonic() - self._nothing_due_at
-        started, size = 0, self.batch_size or 1
+        started = 0
+        size = self.batch_size or 1
         try:
             fault_points.hit("claimed")
             while group := attempts[started : started + size]:
@@ -197,7 +198,8 @@ class Slots:
 
         `unseen_s` is the time since a poll last found nothing due.
         """
-        record, series = attempt.record, attempt.series
+        record = attempt.record
+        series = attempt.series
         if record.cancelled:  # a cancel request arrived before this claim
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
             return False
@@ -292,9 +294,11 @@ class Slots:
             settlement = retry_later(settlement)
 
         # Report what the store has written. For a cancel request or a saga, that differs from the settlement.
-        outcome, state = settlement.outcome, settlement.state
+        outcome = settlement.outcome
+        state = settlement.state
         if result is SettleResult.CANCELLED:
-            outcome, state = "cancelled", State.CANCELLED
+            outcome = "cancelled"
+            state = State.CANCELLED
         elif result is SettleResult.COMPENSATING or result is SettleResult.REQUEUED:
             if state is not State.DEAD:  # a handler's own decision keeps its outcome
                 outcome = "interrupted"

@@ -117,7 +117,8 @@ class WriterSlot:
 
         The slower the transactional claim was, the longer the priority lasts.
         """
-        self.goes_first_at, self._first_every_s = math.inf, max(FIRST_EVERY_S, 20 * took_s)
+        self._first_every_s = max(FIRST_EVERY_S, 20 * took_s)
+        self.goes_first_at = math.inf
 
     def hold(self, token: str | None) -> None:
         """Keep the slot for this record until `leave`. If `token` is None, release it."""
@@ -134,7 +135,8 @@ class WriterSlot:
 
     def skip_gap(self) -> None:
         """Release the slot without the delay. The test kit's drain has no other writers."""
-        self.skip_others_until, self.goes_first_at = 0.0, math.inf
+        self.skip_others_until = 0.0
+        self.goes_first_at = math.inf
         if self._gap is not None:
             self._gap.cancel()
             self._free()

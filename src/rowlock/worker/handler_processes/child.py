@@ -84,7 +84,8 @@ class Handlers:
             # Each call has its own context, so the next one doesn't see the context variables that this one sets.
             ended = _run_for_reply(lambda call=call: contextvars.Context().run(self._run, call))
             assert self._attempt is not None
-            ended, self._attempt = ended._replace(notes=getattr(self._attempt.context(), "_notes", ())), None
+            ended = ended._replace(notes=getattr(self._attempt.context(), "_notes", ()))
+            self._attempt = None
             self._send(ended._replace(memory_mb=memory_mb()) if call.measure_memory else ended)
         # Run the `atexit` functions directly. A normal exit would first wait for threads that handlers left running.
         self._send(_run_for_reply(atexit._run_exitfuncs))  # noqa: SLF001
@@ -109,7 +110,8 @@ class Handlers:
         job, app = _job(call.job)
         here = self._attempt
         assert here is not None
-        record, context = call.record, here.context()
+        record = call.record
+        context = here.context()
         current.set(here)
         calling_attempt.set(here)
         job._definition.knows(record.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
@@ -180,7 +182,8 @@ class _ProcessAttempt(ContextBackend[HandlerTransaction]):
             if self.steps is None:
                 job, app = _job(self._job_name)
                 db = app.databases[self.database]
-                handlers, report = db.per_process(_one_connection), partial(self._report, db)
+                handlers = db.per_process(_one_connection)
+                report = partial(self._report, db)
                 running = RunningJob(db, self.record, context, handlers, threading.main_thread(), self, report)
                 self.steps = open_steps(job, running)
             return self.steps

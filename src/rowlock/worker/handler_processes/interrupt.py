@@ -22,7 +22,9 @@ def soft_timeout(span: timedelta | None) -> Generator[Callable[[], None]]:
     if span is None:
         yield lambda: None
         return
-    running, thread, seconds = True, threading.get_ident(), span.total_seconds()
+    running = True
+    thread = threading.get_ident()
+    seconds = span.total_seconds()
     timers: list[threading.Timer] = []
 
     def interrupt(*_: object) -> None:

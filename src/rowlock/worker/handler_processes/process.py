@@ -91,7 +91,8 @@ class HandlerProcess:
     async def run(self, attempt: Attempt) -> None:
         """Run the handler of an attempt, and raise its outcome or error. If this is cancelled, kill the process."""
         self.runs += 1
-        record, context = attempt.record, attempt.context()
+        record = attempt.record
+        context = attempt.context()
         names = [name_of(each) for each in attempt.owner.resources.middleware]
         signature = without_marks(record.fingerprint)
         schema = attempt.owner.db.payload_schemas.get(signature)
@@ -122,7 +123,8 @@ class HandlerProcess:
     def kill(self, why: str = "the worker ended it") -> None:
         """Kill the process and its descendants."""
         if self.is_alive:
-            self.is_alive, self._why = False, why
+            self.is_alive = False
+            self._why = why
             kill_tree(self.pid)
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # unblocks the thread that waits for a reply
@@ -147,7 +149,8 @@ class HandlerProcess:
         except BaseException:
             self.kill()
             raise
-        self.memory_mb, self.replied_at = ended.memory_mb, monotonic()
+        self.replied_at = monotonic()
+        self.memory_mb = ended.memory_mb
         if (error := ended.exception()) is not None:
             raise error
 

@@ -77,7 +77,8 @@ class Announcer(Service):
     async def work(self) -> float:
         """Announce this worker's job versions when due, then check pending jobs of unknown versions."""
         fault_points.hit("announcer")
-        db, registry = self.db, self._registry
+        db = self.db
+        registry = self._registry
         if monotonic() - self._announced_at >= self._announce_s:
             await self.query(db.arun(announce, registry.versions))
             if registry.limits:  # store the limits every time, because an older deployment may have overwritten them
@@ -125,7 +126,8 @@ class Announcer(Service):
         return any_pending(self.db)
 
     async def _first_round(self) -> None:
-        db, registry = self.db, self._registry
+        db = self.db
+        registry = self._registry
         blocked = await self.query(db.aread(runnable_blocked, registry.names))
         await self._load_schemas({*registry.versions, *(version for version, _ in blocked)})
         own = {job._definition.parameters.fingerprint: job._definition.parameters.schema for job in registry.jobs}

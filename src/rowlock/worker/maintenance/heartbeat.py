@@ -17,7 +17,8 @@ from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 from rowlock.worker.runtime import liveness, this_process
 from rowlock.worker.state.resources import WorkerResources
 
-PAUSE_S, RETRY_S = 60.0, 15.0
+PAUSE_S = 60.0
+RETRY_S = 15.0
 
 
 def _version() -> str:

@@ -37,7 +37,8 @@ def describe_error(error: BaseException, *, location: bool = True) -> str:
     """
     if isinstance(error, DatabaseError) or (isinstance(error, RowlockError) and not isinstance(error, SafeError)):
         return str(error)
-    cause, number = getattr(error, "orig", None), error_number(error)
+    cause = getattr(error, "orig", None)
+    number = error_number(error)
     name = error_class(error) if not isinstance(cause, BaseException) else f"{error_class(error)}: {error_class(cause)}"
     if cause is not None and number is not None:
         name = f"{name}, error {number}"

@@ -82,7 +82,8 @@ class Histogram:
 
     def sample(self, labels: Mapping[str, str]) -> Sample:
         """Return the current counts as a sample."""
-        total, buckets = 0, list[Bucket]()
+        total = 0
+        buckets = list[Bucket]()
         for le, count in zip((*BOUNDS_S, float("inf")), list(self.counts), strict=True):
             total += count
             buckets.append(Bucket(le, total))

@@ -12,8 +12,12 @@ from rowlock.worker.worker import Worker
 
 def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
     """Return gauges for slots, running attempts and unwritten settlements, and the background loops' metrics."""
-    slots, running, waiting, failures = Counter[str](), Counter[str](), Counter[str](), Counter[str]()
-    silent, now = dict[str, float](), time.time()
+    slots = Counter[str]()
+    running = Counter[str]()
+    waiting = Counter[str]()
+    failures = Counter[str]()
+    silent = dict[str, float]()
+    now = time.time()
     for worker in workers:
         for db_worker in worker.database_workers:
             waiting[db_worker.db.name] += db_worker.backlog

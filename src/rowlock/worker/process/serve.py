@@ -89,7 +89,8 @@ async def run(
             if (asgi := startup.asgi_of(app, asked)) is not None:
                 live.http = http.Http(asgi, app.settings.http, live.stop, shared=live.supervisor is not None)
             with live.health_served(app):
-                worker, idle = startup.planned(app, queues=queues), asked == "api"
+                worker = startup.planned(app, queues=queues)
+                idle = asked == "api"
                 try:
                     await live.unless_stopped(startup.prepare(app, worker, wait=wait, dead=dead, idle=idle))
                     if not live.stopped.is_set():
@@ -179,7 +180,8 @@ def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generat
     started: list[tuple[Worker, Callable[[], object]]] = []
 
     async def serve() -> None:
-        loop, over = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        over = asyncio.Event()
         try:
             async with embedded(app, queues=queues, owns_loop=True) as worker:
                 started.append((worker, lambda: loop.call_soon_threadsafe(over.set)))
@@ -316,7 +318,8 @@ class _Live:
     @contextmanager
     def health_served(self, app: AppView) -> Generator[None]:
         """Serve health and metrics if `health.port` is set. Under a supervisor, send it reports instead."""
-        host, port = app.settings.health.host, app.settings.health.port
+        host = app.settings.health.host
+        port = app.settings.health.port
         if port is None:
             yield
             return
@@ -371,7 +374,8 @@ class _Live:
 
 async def _unless(event: asyncio.Event, what: Awaitable[T]) -> T | None:
     """Await `what` and return its result. If `event` is set first, cancel `what` and return None."""
-    doing, waiting = asyncio.ensure_future(what), asyncio.ensure_future(event.wait())
+    doing = asyncio.ensure_future(what)
+    waiting = asyncio.ensure_future(event.wait())
     try:
         await asyncio.wait({doing, waiting}, return_when=asyncio.FIRST_COMPLETED)
         return doing.result() if doing.done() and not event.is_set() else None

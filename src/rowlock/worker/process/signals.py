@@ -68,7 +68,9 @@ class Signals:
 
     def attach(self, loop: asyncio.AbstractEventLoop, at_once: Callable[[], None], soon: Callable[[], None]) -> None:
         """Set the callbacks for the first signal: `at_once` runs in the signal handler, then `soon` on the loop."""
-        self._loop, self._at_once, self._soon = loop, at_once, soon
+        self._loop = loop
+        self._at_once = at_once
+        self._soon = soon
         if self.received:  # a signal came during the imports, and something has caught the SystemExit
             at_once()
             loop.call_soon(soon)

@@ -61,7 +61,8 @@ async def prepare(
     databases = [db for db in app.databases.values() if db.tenant is None]
     installations: dict[str, str] = {}
     for db in databases:
-        seconds, automatic = TRY_S if wait else FAIL_FAST_S, _auto_migrate(app, db.name)
+        seconds = TRY_S if wait else FAIL_FAST_S
+        automatic = _auto_migrate(app, db.name)
         installation = await _retry_while_unavailable(
             db, partial(_installation, db, seconds, automatic=automatic, idle=idle), wait=wait
         )
@@ -95,7 +96,8 @@ async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) 
     """Migrate and check the tenant schemas. A failure doesn't stop the startup: the running worker retries it."""
     lost_s = 0.0
     for db in (db for db in served_databases(app).values() if db.tenant is not None):
-        step, began = partial(_prepare_tenant, app, db, worker, dead), monotonic()
+        step = partial(_prepare_tenant, app, db, worker, dead)
+        began = monotonic()
         if lost_s >= FAIL_FAST_S:  # a node is probably down, and each of its schemas would delay the start
             worker.prepare_later(db, step)
             continue
@@ -248,7 +250,8 @@ def mode_of(app: AppView, mode: str | None) -> str:
     "all" is narrowed to "api" or "worker" if the program has only that part. Raises `StartRefused` if the application
     can't run in the mode, if the two sources conflict, or if a program with jobs and a settings file names no mode.
     """
-    of_file, origin = app.settings.runtime.mode, app.settings.origin
+    of_file = app.settings.runtime.mode
+    origin = app.settings.origin
     if mode is not None and of_file not in (None, "all", mode):
         raise StartRefused(
             f"Mode {mode!r} conflicts with runtime.mode {of_file!r} in the settings. Leave out --mode, or set "

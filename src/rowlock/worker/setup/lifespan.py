@@ -65,7 +65,8 @@ class Lifespan:
             await task  # re-raises the lifespan's exception
         why = "the lifespan of App(…) ended, so ctx.state is no longer usable"
         task.add_done_callback(lambda _: None if self._over.is_set() else on_stuck(why))
-        self._task, self.state = task, opened.result()
+        self.state = opened.result()
+        self._task = task
 
     async def _keep_open(self, opened: asyncio.Future[Any]) -> None:
         async with self._open() as state:

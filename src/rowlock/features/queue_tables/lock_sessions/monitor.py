@@ -56,7 +56,8 @@ class SessionMonitor(Service):
         """Check all sessions with one query."""
         if not (sessions := self._uncut_sessions()):
             return self.pace_s
-        sent_at, watch = monotonic(), asyncio.create_task(self._watch_sockets())
+        sent_at = monotonic()
+        watch = asyncio.create_task(self._watch_sockets())
         try:
             timeout_s = None if sent_at < self._patient_until else QUERY_TIMEOUT_S
             there = await self.query(self.db.aread(_among, list(sessions)), timeout_s)

@@ -66,7 +66,9 @@ class LockClaimer:
 
     async def _claim_one(self) -> int:
         """Claim and start rows on one connection. Return their number."""
-        sent, connections, suspects = monotonic(), self._connections, self._suspects
+        sent = monotonic()
+        connections = self._connections
+        suspects = self._suspects
         session = await connections.take()
         records: list[Claimed] = []
         try:

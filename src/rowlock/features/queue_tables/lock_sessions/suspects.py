@@ -50,10 +50,13 @@ class Suspects:
 
         A start is counted only when it is certain. Otherwise a crash would count against a row that never ran.
         """
-        held, connections, singly = session.held, self._connections, False
+        held = session.held
+        connections = self._connections
+        singly = False
         while True:
             held.source = None
-            skip, size = replace(self._skip(), suspects=Admit.ONE), 1 if singly else (self._slots.batch_size or 1)
+            skip = replace(self._skip(), suspects=Admit.ONE)
+            size = 1 if singly else (self._slots.batch_size or 1)
             records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
             if not records or not self._enabled:
                 return records
@@ -88,7 +91,8 @@ class Suspects:
 
     async def _admit(self, session: Session, id_: Any, level: int) -> bool:
         """Reserve a place for a suspect. Return False if it can't start now."""
-        isolation, held = self._slots.resources.isolation, session.held
+        isolation = self._slots.resources.isolation
+        held = session.held
         session.reserved = await isolation.reserve_in_turn()
         if level <= session.reserved.max_suspicion and (
             not held.form.counted or await self._connections.run(session, lambda: held.count_start(id_))

@@ -94,7 +94,8 @@ def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
         raise DeclarationError(
             f"{what} has an unmatched brace. Write a column as {{name}}, and a brace itself as {{{{ or }}}}."
         ) from None
-    literals, names = [""], list[str]()
+    literals = [""]
+    names = list[str]()
     for literal, name, spec, conversion in pieces:
         literals[-1] += literal
         if name is None:

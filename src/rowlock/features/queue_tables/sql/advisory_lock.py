@@ -152,7 +152,8 @@ def keys_of(queue: TableQueue, candidate: Candidate) -> list[str]:
     """
     claim = queue.claim
     assert isinstance(claim, AdvisoryLock)
-    values, keys = candidate.mutex_keys[0], [f"rowlock row {queue.description.name} {candidate.id}"]
+    values = candidate.mutex_keys[0]
+    keys = [f"rowlock row {queue.description.name} {candidate.id}"]
     key = None if values is None else claim._render(values)
     if key is not None:
         keys = (

@@ -163,7 +163,8 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
     Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
     Stop once a check finds the next row no longer due. Otherwise a claim could trail a faster worker until its timeout.
     """
-    seen, check_at = skip.copy(len(queue.mutex_keys)), None
+    seen = skip.copy(len(queue.mutex_keys))
+    check_at = None
     for search in _searches(conn, db, queue, seen):
         for candidate in _unseen(search, seen, more=more):
             if check_at is None:  # the time of the first read doesn't count, or a slow one could end every claim
@@ -411,7 +412,9 @@ def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: A
             payload = queue.payload_of(conn, row)
     values = (None,) * len(queue.mutex_keys) if isinstance(row, Unreadable) else queue.values_of(row)
     queue.note(token, row.rl_id, values)
-    priority, run_at, clock = row.rl_priority, aware(row.rl_run_at), aware(now)
+    priority = row.rl_priority
+    run_at = aware(row.rl_run_at)
+    clock = aware(now)
     waited = 0.0 if run_at is None or clock is None else max(0.0, (clock - run_at).total_seconds())
     return Claimed(
         id=row.rl_id,

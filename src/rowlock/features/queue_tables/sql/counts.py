@@ -39,7 +39,8 @@ def count_rows(
     subscription: Subscription[Any], conn: Connection, db: SqlContext, states: Collection[State]
 ) -> list[Count] | None:
     """Return the numbers of pending, running and dead rows, or None if the table is missing or access is denied."""
-    queue, found = TableQueue(db, subscription, Timing(0, 0)), list[Count]()
+    queue = TableQueue(db, subscription, Timing(0, 0))
+    found = list[Count]()
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
             if State.PENDING in states or State.RUNNING in states:
@@ -56,7 +57,8 @@ def count_rows(
 def held_groups(subscription: Subscription[Any], conn: Connection, db: SqlContext) -> list[HeldGroup]:
     """Return the groups of a FIFO whose due rows wait behind a delayed row, the longest delay first."""
     queue = TableQueue(db, subscription, Timing(0, 0))
-    group, run_at = queue.column("group"), queue.column("run_at")
+    group = queue.column("group")
+    run_at = queue.column("run_at")
     if group is None or run_at is None:
         return []
     future = _future(db, run_at)
@@ -78,7 +80,9 @@ def held_groups(subscription: Subscription[Any], conn: Connection, db: SqlContex
 
 
 def _unfinished(conn: Connection, db: SqlContext, queue: TableQueue) -> list[Count]:
-    running, future, attempt = _running(db, queue), _future(db, queue.column("run_at")), queue.column("attempt")
+    running = _running(db, queue)
+    future = _future(db, queue.column("run_at"))
+    attempt = queue.column("attempt")
     tried = sa.false() if attempt is None else attempt > queue.description.attempt_from
     conditions = {"running": running, "future": ~running & future, "retrying": ~running & future & tried}
     counted = [sa.func.count(sa.case((condition, 1))).label(name) for name, condition in conditions.items()]
@@ -98,7 +102,9 @@ def _future(db: SqlContext, column: sa.Column[Any] | None) -> ColumnElement[bool
 
 def _running(db: SqlContext, queue: TableQueue) -> ColumnElement[bool]:
     """Return the condition for running rows. A row held only by a lock can't be detected, and counts as pending."""
-    lease, status, words = queue.column("lease"), queue.column("status"), queue.description._definition.status_values
+    lease = queue.column("lease")
+    status = queue.column("status")
+    words = queue.description._definition.status_values
     if lease is None and status is not None and words is not None and words.running != words.waiting:
         return status == words.running
     return _future(db, lease)
@@ -114,8 +120,11 @@ def _oldest(conn: Connection, queue: TableQueue, due: ColumnElement[bool]) -> da
 
 
 def _dead(conn: Connection, queue: TableQueue) -> int:
-    subscription, words = queue.subscription, queue.description._definition.status_values
-    letters, group, status = subscription.dead_letter, queue.column("group"), queue.column("status")
+    subscription = queue.subscription
+    words = queue.description._definition.status_values
+    letters = subscription.dead_letter
+    group = queue.column("group")
+    status = queue.column("status")
     statement = sa.select(sa.func.count())
     if letters is not None and letters.table is not None:
         statement = statement.select_from(letters.table)

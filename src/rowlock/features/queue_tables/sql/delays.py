@@ -62,7 +62,8 @@ class MemoryDelays:
             self.add(settlement.id, SHORTEST_STEP_S)
         if self._has_run_at and settlement.outcome != "blocked":  # a blocked row's run_at may be unreadable
             return
-        delay_ms, outcome = settlement.delay_ms or 0, settlement.outcome
+        delay_ms = settlement.delay_ms or 0
+        outcome = settlement.outcome
         if outcome in DELAYED and (delay_ms or outcome in FAILURES):
             self.add(settlement.id, max(self._poll_s, delay_ms / 1000))
         elif (delay_ms or settlement.at) and not self._warned:

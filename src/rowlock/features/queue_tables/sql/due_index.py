@@ -51,9 +51,13 @@ class DueIndex:
         order: tuple[ColumnElement[Any], ...],
         equal: frozenset[str],
     ) -> None:
-        self._key, self._priority, self._run_at = key, priority, run_at
+        self._key = key
+        self._priority = priority
+        self._run_at = run_at
         self._table = key.table
-        self._open, self._whole, self._equal = open, order, equal
+        self._open = open
+        self._whole = order
+        self._equal = equal
         self._order: tuple[ColumnElement[Any], ...] | None = None
         """The columns of the index for finding due rows. Empty without such an index, and None before the lookup."""
         self._index: str | None = None
@@ -88,7 +92,8 @@ class DueIndex:
                 self._first(db, sa.literal_column("1"), *conditions, *span.where, order=order[:-1]) for span in spans
             ]
             answers = self._probe(conn, [*row_probes, *self._level_probes(db, order, known_levels)])
-            due_rows, levels = answers[: len(spans)], answers[len(spans) :]
+            due_rows = answers[: len(spans)]
+            levels = answers[len(spans) :]
 
             found_levels = tuple(sorted(set(levels) - {None}))
             if len(found_levels) > MAX_LEVELS:

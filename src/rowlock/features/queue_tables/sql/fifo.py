@@ -43,7 +43,8 @@ def heads(
     This reads each row once, and has no join. With a join or a subquery for each row, a database that lacks an index
     or current statistics compares every row with every other.
     """
-    group, lease = queue.column("group"), queue.column("lease")
+    group = queue.column("group")
+    lease = queue.column("lease")
     assert group is not None
     roles = ("id", "group", "priority", "run_at")
     columns = [column for role in roles if (column := queue.column(role)) is not None]
@@ -97,7 +98,8 @@ def first_of_group(db: SqlContext, queue: TableQueue) -> Iterator[ColumnElement[
 
     Use them only for rows that are selected by id. For each row, they can read the whole table.
     """
-    group, priority = queue.column("group"), queue.column("priority")
+    group = queue.column("group")
+    priority = queue.column("priority")
     assert group is not None
     other = queue.table.alias("rl_other")
     same = [other.c[group.key] == group, *queue.description._definition.unfinished(other)]

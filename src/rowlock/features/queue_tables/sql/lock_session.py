@@ -120,7 +120,8 @@ class LockSession(HandlerTransaction):
         return [self._finish_one(settlement, wait=wait) for settlement in settlements]
 
     def _finish_one(self, settlement: Settlement, *, wait: bool) -> SettleResult:
-        to_write, refused = settlement, False
+        to_write = settlement
+        refused = False
         for _ in range(TRIES):
             try:
                 with self._joined(begins=True):
@@ -143,7 +144,8 @@ class LockSession(HandlerTransaction):
                         type(error).__name__,
                         REFUSED_MS / 1000,
                     )
-                    to_write, refused = retry_later(settlement), True
+                    to_write = retry_later(settlement)
+                    refused = True
                     self.form.refuse(settlement.id, REFUSED_MS / 1000)
             else:
                 return SettleResult.REFUSED if refused else result

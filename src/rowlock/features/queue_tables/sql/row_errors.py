@@ -68,7 +68,8 @@ def ended(
     except DBAPIError as error:
         if not is_refusal(db, error):
             raise
-    done, refused = set[Any](), set[Any]()
+    done = set[Any]()
+    refused = set[Any]()
     for settlement in settlements:
         for to_write in (settlement, retry_later(settlement)):
             try:

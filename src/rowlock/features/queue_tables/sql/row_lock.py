@@ -40,7 +40,8 @@ class LockedTable:
 
         That is detected from `attempt`. Without that column, every unfinished row that can be locked is returned.
         """
-        queue, attempt = self.queue, self.queue.column("attempt")
+        queue = self.queue
+        attempt = self.queue.column("attempt")
         number = (sa.null() if attempt is None else attempt).label("rl_attempt")
         ids = [record.id for record in records]
         statement = sa.select(queue.id.label("rl_id"), number).where(

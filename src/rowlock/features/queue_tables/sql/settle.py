@@ -161,5 +161,6 @@ def moved(conn: Connection, db: SqlContext, queue: TableQueue, rows: Sequence[An
         rows = one_by_one(
             conn, db, queue, rows, lambda some: move_to_dead_letter(conn, db, queue, [row.rl_id for row in some])
         )
-    dead, why = State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED
+    dead = State.DEAD
+    why = ErrorCategory.ATTEMPTS_EXHAUSTED
     return [MovedJob(row.rl_id, queue.name, queue.name, attempt_of(queue, row) - 1, dead, why) for row in rows]

@@ -121,7 +121,8 @@ class TableQueue:
     @cached_property
     def mine(self) -> tuple[ColumnElement[bool], ...]:
         """The conditions for this subscription's rows: in its group, and not dead-lettered."""
-        group, subscription = self.column("group"), self.subscription
+        group = self.column("group")
+        subscription = self.subscription
         if group is None:
             return ()
         if subscription.group is not None:
@@ -143,7 +144,8 @@ class TableQueue:
 
     @cached_property
     def _has_attempts_left(self) -> ColumnElement[bool] | None:
-        attempt, max_attempts = self.column("attempt"), self.subscription.max_attempts
+        attempt = self.column("attempt")
+        max_attempts = self.subscription.max_attempts
         if attempt is None or max_attempts is None:
             return None
         return _none_or(attempt, attempt < max_attempts + self.description.attempt_from)
@@ -183,7 +185,9 @@ class TableQueue:
         The table doesn't say how earlier attempts ended, so each counts as a crash. None if the table has no `lease`
         or `attempt` column, or if attempts are unlimited.
         """
-        lease, attempt, first = self.column("lease"), self.column("attempt"), self.description.attempt_from
+        lease = self.column("lease")
+        attempt = self.column("attempt")
+        first = self.description.attempt_from
         max_attempts = self.subscription.max_attempts
         if lease is None or attempt is None or max_attempts is None:
             return None
@@ -265,7 +269,8 @@ class TableQueue:
         mutex_keys: list[tuple[Column[Any], ...]] = []
         if isinstance(self.claim, AdvisoryLock):
             mutex_keys.append(self.description._definition.key_columns)
-        partition, group = self.column("partition"), self.column("group")
+        partition = self.column("partition")
+        group = self.column("group")
         if partition is not None:
             mutex_keys.append((partition,))
         if self.fifo and group is not None:

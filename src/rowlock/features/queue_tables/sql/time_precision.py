@@ -62,7 +62,8 @@ def _by_server(conn: Connection, column: Column[Any]) -> timedelta:
 def _by_type(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
     """Return the finest precision at which a sample time round-trips through the column's type."""
     kind: Any = column.type.dialect_impl(conn.dialect)
-    to, back = kind.bind_processor(conn.dialect), kind.result_processor(conn.dialect, None)
+    to = kind.bind_processor(conn.dialect)
+    back = kind.result_processor(conn.dialect, None)
     for unit, sample in _SAMPLES.items():
         value: Any = db.dialect.time_zones.accepted(column, sample)
         try:

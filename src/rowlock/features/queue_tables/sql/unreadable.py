@@ -20,7 +20,8 @@ from rowlock.store.sql_context import SqlContext, savepoint
 
 def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlContext, max_rows: int) -> list[str]:
     """Return the ids of the unreadable rows among the first `max_rows` unfinished ones, formatted for a message."""
-    queue, found = TableQueue(db, subscription, Timing(0, 0)), list[str]()
+    queue = TableQueue(db, subscription, Timing(0, 0))
+    found = list[str]()
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
             ids = read_ids(conn, queue, sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows))

@@ -81,7 +81,8 @@ class Citus(PostgreSQL):
     def fenced_update(
         self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False
     ) -> set[int]:
-        assignments, records = update.assignments, update.records
+        assignments = update.assignments
+        records = update.records
         lock = cached_text(sql.lock_running(super().now(db), wait=wait))
         with db.transaction(conn):
             rows = fetch(conn, lock, {"ids": [record["id"] for record in records]} | db.now_params())

@@ -57,7 +57,8 @@ class ClaimHooks(Dialect):
     def levels(
         self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
-        behind, page = dict.fromkeys(wait_keys, after), 1
+        behind = dict.fromkeys(wait_keys, after)
+        page = 1
         while behind:
             params = parameters(db, source, behind) | {f"after{n}": each for n, each in enumerate(behind.values())}
             rows = direct.fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
@@ -129,7 +130,8 @@ class ClaimHooks(Dialect):
             reads.append(sql.hold_with_keys(self.in_ids(list(tokens)), now))
         results = run_all(conn, reads, params)
 
-        last, due = results[1].rows, results[2].rows
+        last = results[1].rows
+        due = results[2].rows
         running = results[3].rows if tokens else ()
         # Ending a job frees its key. `has_key` says that the key's index entry is locked too, or that there is none.
         held = {row.id for row in running if row.token == tokens[row.id] and row.has_key}
@@ -149,7 +151,8 @@ class ClaimHooks(Dialect):
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
-        nonce, claimed = source.use_nonce(), list[Claimed]()
+        nonce = source.use_nonce()
+        claimed = list[Claimed]()
         ids = deque(each.id for each in candidates)
         while ids and (needed := limit - len(claimed)):
             # The SELECT locks rows in id order up to its LIMIT. So add extra candidates, in case some are locked, only

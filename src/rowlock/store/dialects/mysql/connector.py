@@ -103,7 +103,8 @@ class MySQLConnector(DialectPart, ConnectorHooks):
         cursor.close()
 
     def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:
-        cursor, wait_s = connection.cursor(), max(1, math.ceil(wait_ms / 1000))
+        cursor = connection.cursor()
+        wait_s = max(1, math.ceil(wait_ms / 1000))
         cursor.execute(f"SET SESSION lock_wait_timeout = {wait_s}, innodb_lock_wait_timeout = {wait_s}")
         cursor.close()
 

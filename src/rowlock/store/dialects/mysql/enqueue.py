@@ -107,7 +107,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         return sql.as_bytes(statement, params)
 
     def _refuse_long(self, conn: Connection, db: DialectContext, row: NewJob) -> None:
-        size, longest = sql.size_of(*self._insert(conn, db, [row]), 1), server.longest_statement(conn)
+        size = sql.size_of(*self._insert(conn, db, [row]), 1)
+        longest = server.longest_statement(conn)
         if size > longest:
             raise ArgumentError(
                 f"Job {row.job!r} needs a statement of {size:,} bytes, but this server accepts at most {longest:,}, "

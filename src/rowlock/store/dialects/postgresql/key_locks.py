@@ -35,7 +35,10 @@ MAX_SAVEPOINTS = 32
 NEEDS_SAVEPOINT = "rowlock_needs_savepoint"
 """The entry in a connection's `info` that says whether the keys that it last reserved need `insert_within`."""
 
-_LOCK_TIMEOUT, _SERIALIZATION_FAILURE, _NO_TRANSACTION, _OUT_OF_MEMORY = "55P03", "40001", "25P01", "53200"
+_LOCK_TIMEOUT = "55P03"
+_SERIALIZATION_FAILURE = "40001"
+_NO_TRANSACTION = "25P01"
+_OUT_OF_MEMORY = "53200"
 _UNDO = ("ROLLBACK TO SAVEPOINT rowlock_trial", "RELEASE SAVEPOINT rowlock_trial")
 _SAVEPOINTS = "coalesce(CAST(nullif(current_setting('rowlock.savepoints', true), '') AS integer), 0)"
 
@@ -81,7 +84,10 @@ class KeyLocks:
     """
 
     def __init__(self, conn: Connection, job: str, keys: Sequence[str], installation: str, forward: str | None) -> None:
-        self._conn, self._job, self._keys, self._forward = conn, job, sorted(keys), forward
+        self._conn = conn
+        self._job = job
+        self._keys = sorted(keys)
+        self._forward = forward
         self._statement = cached_text(_LOCK.format(installation=installation))
         self._autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))
 
@@ -143,7 +149,8 @@ class KeyLocks:
 
     def _try_insert(self, keys: Sequence[str], timeout_ms: int) -> int | str | None:
         """Insert these keys, and roll that back. Return the SQLSTATE if another transaction was in the way."""
-        conn, refusal = self._conn, None
+        conn = self._conn
+        refusal = None
         undo = _UNDO if _begin_trial(conn) else ["ROLLBACK"]
         conn.exec_driver_sql(f"SELECT set_config('lock_timeout', '{timeout_ms}', true)")
         try:

@@ -39,7 +39,8 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
 
     def pinned_recipe(self, db: DialectContext) -> EngineRecipe | None:
-        recipe, path = self.recipe(db, is_async=False), file.path_of(db.url)
+        recipe = self.recipe(db, is_async=False)
+        path = file.path_of(db.url)
         absolute = str(db.url.database).replace(path, str(Path(path).absolute()), 1)
         return recipe and recipe._replace(url=recipe.url.set(database=absolute))
 

@@ -90,7 +90,8 @@ class SQLite(Dialect):
         given = {f"given{n}": name for n, name in enumerate(source.given_leases)}
         params |= {"margin_ms": source.lease_margin_ms, **given}
         now = from_text(params["rl_now"])
-        ids, claimed = (each.id for each in candidates), list[Claimed]()
+        ids = (each.id for each in candidates)
+        claimed = list[Claimed]()
         while part := list(islice(ids, min(limit - len(claimed), self.max_batch))):
             room = sql.places(len(part))
             named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
@@ -105,7 +106,8 @@ class SQLite(Dialect):
     def fenced_update(
         self, conn: Connection, db: DialectContext, update: FencedUpdate, *, wait: bool = False
     ) -> set[int]:
-        assignments, records = update.assignments, update.records
+        assignments = update.assignments
+        records = update.records
         with db.transaction(conn):
             now = db.now_params()["rl_now"]
             names = [name for name in PARAMETERS if f"{{{name}}}" in assignments]

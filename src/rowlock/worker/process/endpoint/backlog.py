@@ -81,7 +81,8 @@ class _OldestTransaction:
             return None
         now = monotonic()
         if horizon.transaction_id is None or horizon.transaction_id != self._transaction_id:
-            self._transaction_id, self._first_seen_at = horizon.transaction_id, now
+            self._transaction_id = horizon.transaction_id
+            self._first_seen_at = now
         return max(horizon.age_s, now - self._first_seen_at)
 
 

@@ -19,7 +19,9 @@ from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.runtime.threads import RETRY_S, ThreadCall, Threads
 from rowlock.worker.runtime.timeouts import end_all
 
-LIVE, READY, METRICS = "/healthz/live", "/healthz/ready", "/metrics"
+LIVE = "/healthz/live"
+READY = "/healthz/ready"
+METRICS = "/metrics"
 SLOW_S = 10.0
 """The deadline of a connection, for its one request and the response."""
 MAX_CLIENTS = 50

@@ -149,7 +149,8 @@ class Supervised:
         return bool(command)
 
     def _reason_to_replace(self) -> str | None:
-        max_jobs, max_mb = self._config.max_jobs, self.max_memory_mb
+        max_jobs = self._config.max_jobs
+        max_mb = self.max_memory_mb
         if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
             return f"it has started {counted(jobs, 'job')} (--max-jobs {max_jobs})"
         if self._started_too_large and not self._jobs():  # a replacement process would exceed the memory limit too

@@ -246,7 +246,8 @@ class Supervisor:
         return self._code
 
     def _kill_overdue(self) -> None:
-        now, start_s = monotonic(), self._start_s
+        now = monotonic()
+        start_s = self._start_s
         for process in self._processes:
             if now > process.kill_at:
                 process.kill()
@@ -344,7 +345,8 @@ class Supervisor:
             self._endpoint = Endpoint(host, port, answers(self._read))
         except StartRefused as error:
             log.error("%s", error)
-            self._code, self._stopping = 1, NO_SIGNAL
+            self._code = 1
+            self._stopping = NO_SIGNAL
             self._end_all()
 
     def _read(self, _counts: bool) -> tuple[dict[str, Report], Families]:
