@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import re
+from contextlib import suppress
 from pathlib import Path
 
 from sqlalchemy import BigInteger, Integer, String, Text
@@ -27,6 +29,8 @@ MAY_SLEEP = (
     "tests/unit/test_poller.py",  # on a simulated clock
     "tests/unit/test_round_trip.py",  # the same
 )
+# Two halves of one value, which one statement may assign.
+PAIRS = r"min_(\w+), max_\1|first_(\w+), longest_\2|low, high|start, end|args, kwargs"
 
 
 def offending(files: list[Path], pattern: str, but_not: tuple[str, ...] = ()) -> list[str]:
@@ -59,3 +63,24 @@ def test_tables_use_only_the_column_types_that_the_ddl_supports() -> None:
     columns = [column for table in schema.metadata.tables.values() for column in table.columns]
     assert [str(each) for each in columns if type(each.type) not in (Integer, BigInteger, String, Text, Instant)] == []
     assert [str(each) for each in columns if each.primary_key and isinstance(each.type, Text)] == []
+
+
+def _is_swap_or_pair(targets: list[str], values: list[str]) -> bool:
+    if len(targets) != 2:
+        return False
+    is_swap = targets[1] == values[0]  # also `old, self.value = self.value, new`
+    return is_swap or re.fullmatch(PAIRS, ", ".join(targets), re.IGNORECASE) is not None
+
+
+def test_parallel_assignments_are_swaps_or_pairs() -> None:
+    # Parsing whole files would take seconds. The formatter ends a long statement with a bracket at its indentation.
+    unpacking = re.compile(r"^( *+)([^\n=#,]++,[^\n=#]*+= (?:.*[(\[{]\n(?s:.*?)\n\1[)\]}])?.*)", re.MULTILINE)
+    found = []
+    for file in SOURCE:
+        for _, statement in unpacking.findall(file.read_text(encoding="utf-8")):
+            with suppress(SyntaxError):  # a signature, SQL or prose
+                match ast.parse(statement).body:
+                    case [ast.Assign(targets=[ast.Tuple(targets)], value=ast.Tuple(values))]:
+                        if not _is_swap_or_pair([*map(ast.unparse, targets)], [*map(ast.unparse, values)]):
+                            found.append(f"{file.relative_to(ROOT)}: {statement}")
+    assert found == []
