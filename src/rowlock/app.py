@@ -54,7 +54,7 @@ from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 from rowlock.model.job import Call, CallBuilder, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
@@ -73,7 +73,7 @@ from rowlock.model.settings.settings import (
     with_workers,
 )
 from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store import migrations
 from rowlock.store.connections import lost_writes
 from rowlock.store.connections.caller import (
@@ -210,7 +210,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._loaded_from: str | None = None
         """The command line's APP, such as "shop:create_app()". Handler processes load the application the same way."""
         if type(strict) is not bool:
-            raise DeclarationError(f"App: `strict` must be True or False, not {shown(strict)}.")
+            raise DeclarationError(f"App: `strict` must be True or False, not {short_repr(strict)}.")
         loaded = Settings.load(default_file() if settings is None else settings)
         loaded = with_errors(loaded, errors)
         if strict:
@@ -461,7 +461,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         return self._binding.bind(connection)
 
-    @intact
+    @keeps_frozen_errors
     @contextmanager
     def in_schema(self, schema: str | None) -> Generator[None]:
         """Let the enqueues, results and operations in the `with` block use this schema. Blocks can be nested.
@@ -750,7 +750,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Close all database connections of this process, including the running loop's async connections."""
         await self._parts.databases.aclose()
 
-    @intact
+    @keeps_frozen_errors
     def worker(self, *, queues: Collection[str] | None = None) -> AbstractAsyncContextManager[object]:
         """Run a worker on the running event loop during the block: `async with app.worker():`.
 
@@ -769,7 +769,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             return nullcontext()
         return self._parts.worker(self, queues=queues)
 
-    @intact
+    @keeps_frozen_errors
     def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[object]:
         """Run a worker on a thread of its own during the block: `with app.worker_thread():`. See `worker`.
 

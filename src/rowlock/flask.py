@@ -18,11 +18,11 @@ from werkzeug.wrappers import Request
 from rowlock.app import App
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
 from rowlock.model.settings.settings import Settings, has_setting
 from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction, JoinedSession
 from rowlock.store.connections.registry import Databases, Target, configured
@@ -87,7 +87,7 @@ class Rowlock(App):
             self._per_app.default = app
         app.extensions["rowlock"] = self
 
-    @intact
+    @keeps_frozen_errors
     @asynccontextmanager
     async def worker(self, *, queues: Collection[str] | None = None) -> AsyncGenerator[object]:
         """As `App.worker`, for the current Flask application. `queues` is None for all."""
@@ -95,7 +95,7 @@ class Rowlock(App):
             async with super().worker(queues=queues) as running:
                 yield running
 
-    @intact
+    @keeps_frozen_errors
     @contextmanager
     def worker_thread(self, *, queues: Collection[str] | None = None) -> Generator[object]:
         """As `App.worker_thread`, for the current Flask application. `queues` is None for all."""
@@ -113,8 +113,8 @@ class Rowlock(App):
         if target is None and not in_settings and "default" not in others:
             if "sqlalchemy" not in app.extensions:
                 raise DeclarationError(
-                    f"The Flask application {shown(app.name)} has no database for jobs. Call db.init_app(app) first, "
-                    "or set the config key ROWLOCK_DATABASE_URL."
+                    f"The Flask application {short_repr(app.name)} has no database for jobs. Call db.init_app(app) "
+                    "first, or set the config key ROWLOCK_DATABASE_URL."
                 )
             with app.app_context():
                 target = app.extensions["sqlalchemy"].engine

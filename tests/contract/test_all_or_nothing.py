@@ -46,7 +46,7 @@ NO_SCENARIO = {
     "store.dialects.sqlite.catalog.": "only migrations use it",
     "store.sql_context.": "it begins the transactions of other functions",
     "store.connections.sqlite_writer.": "it begins the transactions of other functions",
-    "features.queue_tables.sql.row_errors.unit": "it begins the transactions of other functions",
+    "features.queue_tables.sql.row_errors.transaction_or_savepoint": "it begins the transactions of other functions",
     "store.jobs.insert.Insertion._delete": "the tests of failed enqueues here reach it",
     "store.dialects.enqueue.deleting_on_error": "the tests of failed enqueues here reach it",
     "store.payload_schemas.": "it fills a cache",

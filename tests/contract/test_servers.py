@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 
 from rowlock import App, Context
 from rowlock.errors import DatabaseUnavailable, UnsupportedDatabase
-from rowlock.store.driver_errors import unavailable, where
+from rowlock.store.driver_errors import address_of, unavailable
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
@@ -183,7 +183,7 @@ def test_conflicts_between_nodes_are_no_outage(app: App, number: int, caplog: py
     ],
 )
 def test_messages_have_the_port_of_each_host(url: str, hosts: str) -> None:  # contract: V2
-    assert where(App(url).databases["default"]) == f"postgresql://{hosts}/shop"
+    assert address_of(App(url).databases["default"]) == f"postgresql://{hosts}/shop"
 
 
 # contract: K2

@@ -153,7 +153,7 @@ async def test_a_start_fails_or_tries_again_within_five_seconds(monkeypatch: pyt
 
     tick = AsyncMock(side_effect=lambda _tasks, timeout: waited.append(timeout))
     monkeypatch.setattr(startup, "asyncio", Mock(wraps=asyncio, wait=tick, sleep=AsyncMock(side_effect=pause)))
-    monkeypatch.setattr(startup, "bounded", lambda _db, query, _seconds: query.close() or asyncio.Future())
+    monkeypatch.setattr(startup, "with_timeout", lambda _db, query, _seconds: query.close() or asyncio.Future())
     with pytest.raises(InterruptedError if wait else DatabaseUnavailable):
         await startup.prepare(app, Mock(), wait=wait)
     assert 0 < (max(pauses) if wait else sum(waited)) <= 5

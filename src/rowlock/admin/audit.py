@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.admin.filters import checked_after, checked_by, checked_limit
 from rowlock.errors import ArgumentError
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
 from rowlock.store.connections.registry import pick
@@ -53,5 +53,5 @@ class Audit:
 
 def _checked_action(action: Action | str | None) -> str | None:
     if action is not None and action not in tuple(Action):
-        raise ArgumentError(f"There is no action {shown(action)}. Use one of {', '.join(Action)}.")
+        raise ArgumentError(f"There is no action {short_repr(action)}. Use one of {', '.join(Action)}.")
     return None if action is None else Action(action).value

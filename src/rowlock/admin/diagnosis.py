@@ -14,10 +14,10 @@ from sqlalchemy.engine import Connection
 
 from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import MAX_TIMEOUTS, ErrorCategory, State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.counts import MAX_ROWS, REST, survey
@@ -102,7 +102,7 @@ class Diagnosis:
         return self._are_due(queue.pending.due, queue.pending.oldest, "row" if queue.table else "job")
 
     def _are_due(self, count: int, oldest: datetime | None, noun: str) -> str:
-        age = "" if oldest is None else f", the oldest for {about(self._now - oldest)}"
+        age = "" if oldest is None else f", the oldest for {humanize(self._now - oldest)}"
         return f"{_are(count, noun)} due{age}"
 
     # --- jobs that don't start ----------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Diagnosis:
             return None
         return Problem(
             ProblemKind.OUT_OF_TURN,
-            f"Ordered jobs in queue {queue.name!r} have waited behind job {first} for more than {about(limit)}",
+            f"Ordered jobs in queue {queue.name!r} have waited behind job {first} for more than {humanize(limit)}",
             f"They run when job {first} has ended. Find out what it waits for, or cancel it. If such a wait is "
             "intended, pass a longer `--max-wait`.",
             ("jobs", "explain", str(first)),
@@ -252,7 +252,7 @@ class Diagnosis:
             return f"First look at {self._vacuum_blocker}. It holds back vacuum, which can slow claims."
         if not queue.table and queue.running < slots / 2:
             explain = f"`{self._db.program} jobs explain` says what a job waits for"
-            return f"The queue uses only {queue.running} of {counted(slots, 'slot')}. {explain}."
+            return f"The queue uses only {queue.running} of {pluralize(slots, 'slot')}. {explain}."
         return "Add workers or raise the queue's concurrency, and check for slow handlers."
 
     def _how_to_serve(self, queue: QueueInfo) -> str:
@@ -306,9 +306,9 @@ class Diagnosis:
         for each in held_locks(self._conn, self._db, queues, self._now, min(GRACE, self._max_wait)):
             yield Problem(
                 ProblemKind.HELD_LOCK,
-                f"Job {each.id} ({each.job}) has held its lock for {about(each.held)}, with {_capped(each.waiting)} "
+                f"Job {each.id} ({each.job}) has held its lock for {humanize(each.held)}, with {_capped(each.waiting)} "
                 f"waiting",
-                f"Its timeout is {about(each.timeout)}. If it hangs, cancel it. If that fails, restart its worker.",
+                f"Its timeout is {humanize(each.timeout)}. If it hangs, cancel it. If that fails, restart its worker.",
                 ("jobs", "show", str(each.id)),
                 needs_attention=each.since_step > each.timeout or each.held > self._max_wait,
                 count=each.waiting,
@@ -425,8 +425,8 @@ def _is_high(failed: int, succeeded: int) -> bool:
 
 
 def _are(count: int, noun: str) -> str:
-    return f"{counted(count, noun)} {'is' if count == 1 else 'are'}"
+    return f"{pluralize(count, noun)} {'is' if count == 1 else 'are'}"
 
 
 def _capped(count: int) -> str:
-    return f"{'at least ' if count >= MAX_COUNTED else ''}{counted(count, 'due job')}"
+    return f"{'at least ' if count >= MAX_COUNTED else ''}{pluralize(count, 'due job')}"

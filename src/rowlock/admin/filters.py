@@ -10,7 +10,7 @@ from rowlock.errors import ArgumentError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job_filter import JobFilter, checked_values
 from rowlock.model.settlement import Ending, Phase, State
-from rowlock.model.validation import MAX_ID, QUEUE_BYTES, check_int, check_span, check_text, parsed_id, shown
+from rowlock.model.validation import MAX_ID, QUEUE_BYTES, check_int, check_span, check_text, parsed_id, short_repr
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.worker.setup.application import AppView
@@ -89,7 +89,7 @@ def checked_id(id: int | str) -> int:
     if isinstance(id, str) and (number := parsed_id(id)) is not None:
         return number
     if type(id) is not int:
-        raise ArgumentError(f"`id` is {shown(id)}. Pass the job's id, which is a whole number.")
+        raise ArgumentError(f"`id` is {short_repr(id)}. Pass the job's id, which is a whole number.")
     return id
 
 
@@ -98,7 +98,7 @@ def checked_ids(ids: Collection[int | str] | None) -> tuple[int, ...] | None:
     if ids is None:
         return None
     if isinstance(ids, str | bytes) or not isinstance(ids, Collection):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentError(f"`ids` is {shown(ids)}. Pass a list of job ids.")
+        raise ArgumentError(f"`ids` is {short_repr(ids)}. Pass a list of job ids.")
     return tuple(sorted({checked_number(checked_id(id), what="an id", high=MAX_ID) for id in ids}))
 
 

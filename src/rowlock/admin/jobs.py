@@ -25,7 +25,7 @@ from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import read_options
 from rowlock.model.job_filter import JobFilter
 from rowlock.model.settlement import State
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store import attachments
 from rowlock.store.admin import bulk, records
 from rowlock.store.admin.audit import Action
@@ -514,13 +514,13 @@ class StoredJobs:
         limit = checked_max(limit)
         if progress is not None and not callable(progress):
             raise ArgumentError(
-                f"`progress` is {shown(progress)}. Pass a function that takes the number of changed jobs."
+                f"`progress` is {short_repr(progress)}. Pass a function that takes the number of changed jobs."
             )
         _check_replay_options(action, runnable=runnable, restart=restart, force=force)
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(
                 f"{action}() takes either an id or filters and a limit, but it got both. Leave out the id "
-                f"({shown(id)}) or the rest."
+                f"({short_repr(id)}) or the rest."
             )
         if id is None and wanted == Filter() and not runnable:
             # An accidental `id=None` must not select all jobs.

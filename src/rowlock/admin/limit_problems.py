@@ -8,9 +8,9 @@ from operator import attrgetter
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import workers
 from rowlock.store.admin.counts import REST
 from rowlock.store.admin.stalled import Parked
@@ -47,7 +47,7 @@ def limit_problems(
             advice = "Raise the limit, or enqueue fewer jobs. More workers won't help."
         else:
             continue
-        waiting = f", with {counted(count, 'job')} waiting for up to {about(now - first.oldest)}" if first else ""
+        waiting = f", with {pluralize(count, 'job')} waiting for up to {humanize(now - first.oldest)}" if first else ""
         yield Problem(
             ProblemKind.FULL_LIMIT,
             f"Limit {name!r} {state}{waiting}",
@@ -63,5 +63,5 @@ def limit_problems(
 def _allowed(values: LimitValues) -> str:
     allowed = [] if values.concurrency is None else [f"{values.concurrency:,} at once"]
     if values.rate is not None:
-        allowed.append(f"{values.rate:,} in {about(timedelta(milliseconds=values.every_ms or 0))}")
+        allowed.append(f"{values.rate:,} in {humanize(timedelta(milliseconds=values.every_ms or 0))}")
     return ", ".join(allowed)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from sqlalchemy.engine import Connection
 
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import history, payload_schemas, workers
 from rowlock.store.admin import audit
 from rowlock.store.connections.database import Database
@@ -34,5 +34,5 @@ def unreadable_rows(conn: Connection, db: Database, app: AppView, max_rows: int)
 
 def _problem(table: str, column: str, keys: list[str], advice: str) -> Problem:
     named = ", ".join(keys[:MAX_NAMED]) + (", …" if len(keys) > MAX_NAMED else "")
-    summary = f"{counted(len(keys), 'row')} of {table} can't be read: {column} {named}"
+    summary = f"{pluralize(len(keys), 'row')} of {table} can't be read: {column} {named}"
     return Problem(ProblemKind.UNREADABLE_ROW, summary, advice, count=len(keys))

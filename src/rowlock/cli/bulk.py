@@ -17,7 +17,7 @@ from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, covering
 from rowlock.model.introspection import evaluate_signature
-from rowlock.model.validation import MAX_ID, counted
+from rowlock.model.validation import MAX_ID, pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
@@ -280,13 +280,13 @@ def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
         return forced.count + forced.conflicts - plain.count - plain.conflicts - plain.refused
 
     if (count := sum(scope.each(skipped).values())) > 0:
-        output.note(f"Skipping {counted(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
+        output.note(f"Skipping {pluralize(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
 
 
 def _confirm(scope: Scope, verb: str, done: str, counts: Mapping[str, int]) -> None:
-    jobs = counted(sum(counts.values()), "job")
+    jobs = pluralize(sum(counts.values()), "job")
     if scope.has_several:
-        jobs += f" in {counted(len(counts), 'schema')}"
+        jobs += f" in {pluralize(len(counts), 'schema')}"
     if not sys.stdin.isatty():
         raise CommandError(
             f"{jobs} would be {done}, but there is no terminal to confirm that. Add --yes, or --dry-run."
@@ -325,7 +325,7 @@ def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *,
         more = f". Skipped {result.conflicts}, because another active job has the same key"
     if result.refused:
         why = "past the point of no return, with an abandoned handler, or locked by another transaction"
-        more += f". Skipped {counted(result.refused, 'saga')} {why}"
+        more += f". Skipped {pluralize(result.refused, 'saga')} {why}"
     if result.unknown:
         more += f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
     if len(result.new_ids) == 1:
@@ -336,7 +336,7 @@ def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *,
     new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
     rare = {name: count for name, count in (("unknown", result.unknown), ("refused", result.refused)) if count}
     output.answer(
-        f"{counted(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
+        f"{pluralize(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
         {"count": result.count, "conflicts": result.conflicts, **rare, **new_ids, **schemas, "dry_run": dry_run},
         json=json,
     )

@@ -13,7 +13,7 @@ from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 
 REPORT_EVERY = 500
 
@@ -48,7 +48,9 @@ def move(
     with closing(application(app)) as loaded_app:
         counts, others = adapter_of(loaded_app).move(url, queue or (), report)
     for name, length in others.items():
-        output.line(f"Queue {name!r} wasn't moved, and has {counted(length, 'message')}. If it is yours, pass --queue.")
+        output.line(
+            f"Queue {name!r} wasn't moved, and has {pluralize(length, 'message')}. If it is yours, pass --queue."
+        )
     if url.startswith(("amqp", "pyamqp")):
         output.note("RabbitMQ doesn't list its queues. To see all that are left, run `rabbitmqctl list_queues`.")
     output.line(

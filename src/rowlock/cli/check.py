@@ -11,7 +11,7 @@ from rowlock.cli import celery, output
 from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import ImportFailure, application, relative
 from rowlock.cli.options import Application
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -60,7 +60,7 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
     found += _of_start(app, found)
     if old_broker is not None and not found:
         for queue, length in celery.adapter_of(app).stranded(old_broker).items():
-            problem = f"Queue {queue!r} has {counted(length, 'task')} in the old broker."
+            problem = f"Queue {queue!r} has {pluralize(length, 'task')} in the old broker."
             advice = "Call attach() in every program that sends to it, and then run `rowlock celery move`."
             found.append(Finding(app.settings.origin, 1, "old-broker", f"{problem} {advice}"))
     if strict:
@@ -74,10 +74,10 @@ def _findings(argument: str | None, old_broker: str | None, *, strict: bool) -> 
             for sentence in local_defaults.in_declaration(app.databases[each.database], each):
                 output.note(f"warning: {sentence}")
         counts = {"job": len({job.name for job in app.declared_jobs.values()}), "subscription": len(app.subscriptions)}
-        there = [counted(number, what) for what, number in counts.items() if number or what == "job"]
+        there = [pluralize(number, what) for what, number in counts.items() if number or what == "job"]
         if source_file(app.settings) is not None:
             output.note(f"read the settings from {source_file(app.settings)}")
-        output.note(f"all is well: {', '.join(there)}, {counted(len(app.databases), 'database')}")
+        output.note(f"all is well: {', '.join(there)}, {pluralize(len(app.databases), 'database')}")
 
 
 def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:

@@ -27,7 +27,7 @@ from rowlock.cli.options import (
 )
 from rowlock.cli.output import instant
 from rowlock.cli.schemas import covering, table_in
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.error_text import innermost_frame
 from rowlock.model.validation import MAX_ID, did_you_mean, shortened
 
@@ -339,7 +339,7 @@ def _row(record: JobRecord, now: datetime) -> tuple[str, ...]:
         record.queue,
         f"{record.attempt}/{record.max_attempts}",
         instant(record.run_at),
-        "" if ran is None else about(ran),
+        "" if ran is None else humanize(ran),
         shortened(record.key or ""),
         " at ".join(filter(None, (record.error_class or record.category, frame))),
     )

@@ -93,7 +93,7 @@ def migrate(
     """
     from rowlock.admin.schema_failures import SchemaFailures
     from rowlock.store.connections.registry import pick
-    from rowlock.store.driver_errors import where
+    from rowlock.store.driver_errors import address_of
 
     _refuse_together(check=check, sql=sql, new_id=new_id, accept_schedules=accept_schedules)
     _refuse_together(sql=sql, json=json)
@@ -116,7 +116,7 @@ def migrate(
                     results[name], lines = _migrate(db, options, new_id=new_id)
                 if not json:
                     for line in lines:
-                        output.line(f"{name} ({where(db)}): {line}")
+                        output.line(f"{name} ({address_of(db)}): {line}")
         accepted = _accepted(loaded_app) if accept_schedules else None
         if not check:  # a check has these among its problems
             _warn_of_problems(loaded_app, [databases[name] for name in results])

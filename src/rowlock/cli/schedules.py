@@ -17,7 +17,7 @@ from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application, job_and_database
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.model.durations import about, parsed
+from rowlock.model.durations import humanize, parse_duration
 
 if TYPE_CHECKING:
     from rowlock.features.schedules.inspection import ScheduleInfo
@@ -293,7 +293,7 @@ def _trigger(expr: str, timezone: str | None) -> Trigger:
     from rowlock.features.schedules.cron import Cron
     from rowlock.features.schedules.every import Every
 
-    if (interval := parsed(expr.removeprefix("every "))) is None:
+    if (interval := parse_duration(expr.removeprefix("every "))) is None:
         return Cron(expr) if timezone is None else Cron(expr, timezone)
     if timezone not in (None, "UTC"):
         raise CommandError("An interval has no time zone. Leave --timezone out, or use a cron expression.")
@@ -320,5 +320,5 @@ def _cell(info: ScheduleInfo, column: str) -> str:
     if column == "recent_ids":
         return " ".join(map(str, info.recent_ids))
     if isinstance(value, timedelta):
-        return about(value) if value else ""
+        return humanize(value) if value else ""
     return output.instant(value) if isinstance(value, datetime) else "" if value is None else str(value)

@@ -12,7 +12,7 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.failing import CommandError
 from rowlock.cli.lookup import application
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
@@ -56,7 +56,7 @@ def confirm_all(scope: Scope, question: str, *, all_schemas: bool) -> None:
 def answer_in(scope: Scope, names: Collection[str], text: str, value: dict[str, object], *, json: bool) -> None:
     """Print the result of a change. If there are several schemas, add those to which it applies."""
     if scope.has_several:
-        share = counted(len(names), "schema")
+        share = pluralize(len(names), "schema")
         if len(names) < len(scope.databases):
             share = f"{len(names):,} of {len(scope.databases):,} schemas"
         text = f"in {share}: {text}"

@@ -11,7 +11,7 @@ from rowlock.declare.source_check import users_modules
 from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.job import Job
 from rowlock.model.source_location import Site
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
@@ -67,7 +67,7 @@ def ignored() -> list[Finding]:
 
 def _many(group: JobGroup) -> str:
     counts = {"job": len(group.jobs), "subscription": len(group.subscriptions)}
-    return " and ".join(counted(count, what) for what, count in counts.items() if count)
+    return " and ".join(pluralize(count, what) for what, count in counts.items() if count)
 
 
 def refuse(found: list[Finding]) -> None:

@@ -16,7 +16,7 @@ from rowlock.model.job import Job
 from rowlock.model.job_options import AttemptLimits, check_caps
 from rowlock.model.limits import Limit
 from rowlock.model.settings.settings import JobSettings
-from rowlock.model.validation import QUEUE_BYTES, check_int, check_text, shown
+from rowlock.model.validation import QUEUE_BYTES, check_int, check_text, short_repr
 
 
 class Declarations:
@@ -52,7 +52,7 @@ class Declarations:
                     if other is not job:
                         where = job._definition.where
                         raise DeclarationError(
-                            f"{where}: the name or alias {shown(name)} is already used by {other.name!r} "
+                            f"{where}: the name or alias {short_repr(name)} is already used by {other.name!r} "
                             f"({other._definition.site}). {_advice_for_same_name(job, other)}"
                         )
             for job in jobs:
@@ -71,14 +71,14 @@ class Declarations:
         """Validate and add a queue. See `App.queue`."""
         name = check_text(name, what="app.queue: name", high=QUEUE_BYTES)
         if workers is not None:
-            what = f"queue {shown(name)}: workers"
+            what = f"queue {short_repr(name)}: workers"
             workers = check_int(workers, what=what, low=1, high=256)
         self.queues[name] = workers
 
     def add_limit(self, limit: Limit) -> None:
         """Add a limit. Raises DeclarationError if its name is taken."""
         if limit.name in self.limits:
-            raise DeclarationError(f"Limit {shown(limit.name)} is already declared. Use another name.")
+            raise DeclarationError(f"Limit {short_repr(limit.name)} is already declared. Use another name.")
         self.limits[limit.name] = limit
 
 
@@ -93,7 +93,7 @@ def groups_of(include: Iterable[JobGroup | str]) -> list[JobGroup]:
     """
     if isinstance(include, str) or not isinstance(include, Iterable):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
         raise DeclarationError(
-            f'`include` is {shown(include)}. Pass a list of modules and groups, for example ["newsroom.job"].'
+            f'`include` is {short_repr(include)}. Pass a list of modules and groups, for example ["newsroom.job"].'
         )
     found: dict[int, JobGroup] = {}
     for each in include:
@@ -104,7 +104,9 @@ def groups_of(include: Iterable[JobGroup | str]) -> list[JobGroup]:
 
 def _groups_of_module(name: object) -> list[JobGroup]:
     if not isinstance(name, str):
-        raise DeclarationError(f"`include` contains {shown(name)}. Each item must be a JobGroup or a module's name.")
+        raise DeclarationError(
+            f"`include` contains {short_repr(name)}. Each item must be a JobGroup or a module's name."
+        )
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as exc:

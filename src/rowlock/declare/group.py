@@ -51,7 +51,7 @@ from rowlock.model.signature import (
     require_function,
 )
 from rowlock.model.source_location import Site, caller, local_names, site_of, site_of_function
-from rowlock.model.validation import shown, with_stop
+from rowlock.model.validation import short_repr, with_stop
 
 R = TypeVar("R")
 _Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]
@@ -197,7 +197,7 @@ class JobDecorators:
         site = site_of(frame)
         names = local_names(frame)
         name = job_name(name, what=f"a job ({site}): name")
-        where = f"job {shown(name)} ({site})"
+        where = f"job {short_repr(name)} ({site})"
         found = [] if signature is None else read_parameters(signature, job=where, names=names)
         parameters = Parameters(found, where=where, names=names)
         return self._group._add_job(where, name, parameters, options, names, None, site)
@@ -299,10 +299,10 @@ class JobGroup(JobDecorators):
         """Declare `handler`. `frame` is the place in the user's code that does so."""
         given = options.get("name")
         label = given or getattr(handler, "__qualname__", None) or type(handler).__name__
-        function = require_function(handler, job=f"job {shown(label)} ({site_of(frame)})")
+        function = require_function(handler, job=f"job {short_repr(label)} ({site_of(frame)})")
         site = site_of_function(function)
         default = f"{site.module}.{function.__qualname__}"
-        where = f"job {shown(given) if isinstance(given, str) else repr(default)} ({site})"
+        where = f"job {short_repr(given) if isinstance(given, str) else repr(default)} ({site})"
         name = job_name(default if given is None else given, what=f"{where}: name")
         names = names_around(handler, local_names(frame))
         signature: Any = handler if options.get("signature") is None else options["signature"]
@@ -328,8 +328,8 @@ class JobGroup(JobDecorators):
         """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""
         if not isinstance(table, QueueTable):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise DeclarationError(
-                f"subscribe ({site_of(frame)}): {shown(table)} isn't a QueueTable. Describe your table, for example "
-                'QueueTable(MailJob, id="id", payload="body").'
+                f"subscribe ({site_of(frame)}): {short_repr(table)} isn't a QueueTable. Describe your table, for "
+                'example QueueTable(MailJob, id="id", payload="body").'
             )
         decorator = Subscriber if options.get("batch_size") is None else BatchSubscriber
         return decorator(lambda frame, handler: self._subscribe(frame, handler, table, options))
@@ -393,7 +393,7 @@ class JobGroup(JobDecorators):
 
 def _flag(value: object, what: str) -> bool:
     if not isinstance(value, bool):
-        raise DeclarationError(f"{what} must be True or False, not {shown(value)}.")
+        raise DeclarationError(f"{what} must be True or False, not {short_repr(value)}.")
     return value
 
 

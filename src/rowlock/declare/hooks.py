@@ -10,7 +10,7 @@ from rowlock.errors import DeclarationError
 from rowlock.model.context import Middleware
 from rowlock.model.introspection import inspect_signature
 from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.monitoring.events import EVENTS, Hooks
 
@@ -40,7 +40,7 @@ class HookDecorators:
         """
         if event not in EVENTS:
             raise DeclarationError(
-                f"app.on({shown(event)}): there is no such event. The events are {', '.join(EVENTS)}."
+                f"app.on({short_repr(event)}): there is no such event. The events are {', '.join(EVENTS)}."
             )
 
         def listen(listener: F) -> F:
@@ -88,7 +88,8 @@ class HookDecorators:
             inspect_signature(middleware).bind(None)
         except TypeError:
             raise DeclarationError(
-                f"app.middleware can't use {shown(middleware)}. Pass a function that takes one argument, the Context."
+                f"app.middleware can't use {short_repr(middleware)}. Pass a function that takes one argument, the "
+                "Context."
             ) from None
         function: Any = middleware
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
@@ -138,7 +139,7 @@ class HookDecorators:
 
 def _sync(hook: F, where: str) -> F:
     if not callable(hook):
-        raise DeclarationError(f"{where}: {shown(hook)} is not a function. Pass a sync function.")
+        raise DeclarationError(f"{where}: {short_repr(hook)} is not a function. Pass a sync function.")
     if inspect.iscoroutinefunction(hook):
         raise DeclarationError(
             f"{where}: an async function can't be a hook, because nothing would await it. Make it sync."

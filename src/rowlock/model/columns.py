@@ -9,7 +9,7 @@ from sqlalchemy import Column, Table
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from rowlock.errors import DeclarationError
-from rowlock.model.validation import did_you_mean, shown
+from rowlock.model.validation import did_you_mean, short_repr
 
 
 def table_of(given: object, *, what: str, shared_table_hint: str = "") -> Table[Any]:
@@ -21,7 +21,7 @@ def table_of(given: object, *, what: str, shared_table_hint: str = "") -> Table[
         return cast("Table[Any]", given)
     mapper: Any = sa.inspect(given, raiseerr=False)
     if not isinstance(given, type) or mapper is None or not hasattr(mapper, "local_table"):
-        raise DeclarationError(f"{what}: {shown(given)} isn't a table. Pass a SQLAlchemy Table or a mapped class.")
+        raise DeclarationError(f"{what}: {short_repr(given)} isn't a table. Pass a SQLAlchemy Table or a mapped class.")
     table: Any = mapper.local_table
     if not isinstance(table, Table) or mapper.persist_selectable is not table:
         raise DeclarationError(
@@ -45,7 +45,7 @@ def column_of(given: object, table: Table[Any], name: object, *, what: str) -> C
         if found is not None:
             return found
         raise DeclarationError(
-            f"{what}: {shown(name)} isn't a column of table {table.fullname!r}. Pass the column's name."
+            f"{what}: {short_repr(name)} isn't a column of table {table.fullname!r}. Pass the column's name."
         )
     found = _column(getattr(given, name, None), table) if isinstance(given, type) else None
     if found is not None:
@@ -56,7 +56,7 @@ def column_of(given: object, table: Table[Any], name: object, *, what: str) -> C
         if column.name == name:
             return column
     raise DeclarationError(
-        f"{what}: table {table.fullname!r} has no column {shown(name)}{did_you_mean(name, table.c.keys())}. Its "
+        f"{what}: table {table.fullname!r} has no column {short_repr(name)}{did_you_mean(name, table.c.keys())}. Its "
         f"columns are {', '.join(table.c.keys())}."
     )
 

@@ -21,7 +21,7 @@ _PART = rf"({_NUMBER})\s*(ms|[smhdwy])\s*"
 SPANS = "a number and a unit (ms, s, m, h, d, w or y), such as 30s, 12h or 1h30m"
 
 
-def parsed(text: str) -> timedelta | None:
+def parse_duration(text: str) -> timedelta | None:
     """Return the duration that `90`, `250ms`, `1.5s`, `1h30m`, `7d`, `2w` or `1y` stands for; else None."""
     text = text.strip()
     if re.fullmatch(_NUMBER, text, re.ASCII):
@@ -46,7 +46,7 @@ def show(span: timedelta) -> str:
     return f"{int(seconds) if seconds.is_integer() else seconds:,} s"
 
 
-def about(span: timedelta) -> str:
+def humanize(span: timedelta) -> str:
     """Format a duration approximately: `3 d`, `5 h`, `12 min`, `4.2 s`, `250 ms`."""
     seconds = max(span.total_seconds(), 0)
     for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):

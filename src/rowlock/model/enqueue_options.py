@@ -25,7 +25,7 @@ from rowlock.model.validation import (
     check_int,
     check_span,
     check_text,
-    shown,
+    short_repr,
 )
 
 # An earlier `run_at` is clamped to this time, because MySQL can't store years before 1000. Any past time means now.
@@ -229,7 +229,7 @@ def check_option_names(options: Mapping[str, object]) -> None:
             iter(difflib.get_close_matches(str(option), _OPTIONS, n=1)), None
         )
         hint = f" (did you mean {near}?)" if near else f". The options are {', '.join(sorted(_OPTIONS))}."
-        raise ArgumentError(f"unknown option {shown(option)}{hint}")
+        raise ArgumentError(f"unknown option {short_repr(option)}{hint}")
 
 
 def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
@@ -294,7 +294,7 @@ def _read_debounce(options: Mapping[str, object]) -> dict[str, Any]:
     max_ms = None if longest is None else _positive_ms(longest, what="debounce_max")
     if max_ms is not None and max_ms < debounce_ms:
         raise ArgumentError(
-            f"debounce_max is {shown(longest)}, but it must be at least debounce, which is {shown(debounce)}."
+            f"debounce_max is {short_repr(longest)}, but it must be at least debounce, which is {short_repr(debounce)}."
         )
     return {"delay_ms": debounce_ms, "debounce_ms": debounce_ms, "debounce_max_ms": max_ms}
 
@@ -307,11 +307,11 @@ def instant(value: object, *, what: str) -> datetime:
     """Return an aware datetime in UTC, no earlier than 1970. Later than 9999-12-31 is refused."""
     if not isinstance(value, datetime):
         raise ArgumentError(
-            f"{what} is {shown(value)}, not a datetime. Pass a datetime with a time zone, or use delay."
+            f"{what} is {short_repr(value)}, not a datetime. Pass a datetime with a time zone, or use delay."
         )
     if value.utcoffset() is None:
         raise ArgumentError(
-            f"{what} is {shown(value)}, which has no time zone. Pass an aware datetime, for example datetime(…, "
+            f"{what} is {short_repr(value)}, which has no time zone. Pass an aware datetime, for example datetime(…, "
             "tzinfo=timezone.utc)."
         )
     try:
@@ -320,7 +320,7 @@ def instant(value: object, *, what: str) -> datetime:
         if value.year == 1:
             return EARLIEST
         raise ArgumentError(
-            f"{what} is {shown(value)}, which is later than 9999-12-31 in UTC. Use an earlier time."
+            f"{what} is {short_repr(value)}, which is later than 9999-12-31 in UTC. Use an earlier time."
         ) from None
 
 
@@ -335,7 +335,7 @@ def _delay_ms(value: object, *, what: str) -> int:
 def _batch(value: object) -> Batch:
     if not isinstance(value, Batch):
         raise ArgumentError(
-            f"batch is {shown(value)}, not a batch. Pass the value of `with app.batch(…) as batch:`, or ctx.batch."
+            f"batch is {short_repr(value)}, not a batch. Pass the value of `with app.batch(…) as batch:`, or ctx.batch."
         )
     return value
 

@@ -47,7 +47,7 @@ from rowlock.model.outcomes import AnyOutcome
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
 from rowlock.model.steps import AttemptSteps, Published, Signal, Until
-from rowlock.model.validation import shown, with_stop
+from rowlock.model.validation import short_repr, with_stop
 
 if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for annotations
     from sqlalchemy.engine import Connection
@@ -394,7 +394,7 @@ class ConfiguredJob(Generic[P, H]):
             f"{{{name}}}" in lock for name in job._definition.parameters.template_fields
         ):
             raise ArgumentError(
-                f"lock is {shown(lock)}, but placeholders work only in the job's declaration. Pass the finished "
+                f"lock is {short_repr(lock)}, but placeholders work only in the job's declaration. Pass the finished "
                 'string, for example lock=f"customer:{order.customer}".'
             )
         return fields

@@ -14,7 +14,7 @@ from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.enqueue_options import key_text
 from rowlock.model.settlement import Ending, Phase, State
 from rowlock.model.steps import Compensation
-from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_headers, check_int, check_span, shown
+from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_headers, check_int, check_span, short_repr
 
 SEARCH_LENGTH = 200
 _STATES = [each.value for each in (*State, Ending.RETRIED, *Phase)]
@@ -63,9 +63,9 @@ class JobFilter(TypedDict, total=False):
 
 def _text(value: object, what: str) -> str:
     if not isinstance(value, str):
-        raise ArgumentError(f"{what} is {shown(value)}, but it must be a string.")
+        raise ArgumentError(f"{what} is {short_repr(value)}, but it must be a string.")
     if any(each == "\0" or "\ud800" <= each <= "\udfff" for each in value):  # some drivers would raise their own error
-        raise ArgumentError(f"{what} is {shown(value)}, which has a NUL character or a lone surrogate. Remove it.")
+        raise ArgumentError(f"{what} is {short_repr(value)}, which has a NUL character or a lone surrogate. Remove it.")
     return value
 
 
@@ -75,7 +75,9 @@ def _key(value: object, what: str) -> str:
 
 def _header(value: object, what: str) -> str:
     if not isinstance(value, str) or "=" not in value:
-        raise ArgumentError(f"{what} is {shown(value)}. Pass a name and a value in one string, as in 'customer=7'.")
+        raise ArgumentError(
+            f"{what} is {short_repr(value)}. Pass a name and a value in one string, as in 'customer=7'."
+        )
     name, _, text = value.partition("=")
     check_headers({name: text}, what=what)
     return value
@@ -83,7 +85,7 @@ def _header(value: object, what: str) -> str:
 
 def _one_of(choices: list[str], value: object, what: str) -> str:
     if value not in choices:
-        raise ArgumentError(f"{what} is {shown(value)}. Use one of {', '.join(choices)}.")
+        raise ArgumentError(f"{what} is {short_repr(value)}. Use one of {', '.join(choices)}.")
     return str(value)
 
 

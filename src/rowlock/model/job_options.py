@@ -23,7 +23,7 @@ from rowlock.model.validation import (
     check_int,
     check_span,
     check_text,
-    shown,
+    short_repr,
 )
 
 LEASE_MIN = timedelta(milliseconds=100)
@@ -210,7 +210,7 @@ def _exception_classes(value: Any, *, what: str) -> tuple[type[BaseException], .
     for each in classes:
         if not (isinstance(each, type) and issubclass(each, BaseException)):
             raise DeclarationError(
-                f"{what} contains {shown(cast('object', each))}. Pass only exception classes, such as "
+                f"{what} contains {short_repr(cast('object', each))}. Pass only exception classes, such as "
                 "(ConnectionError,)."
             )
     return classes
@@ -218,19 +218,21 @@ def _exception_classes(value: Any, *, what: str) -> tuple[type[BaseException], .
 
 def _in_process(executor: object, job: str) -> bool:
     if executor not in (None, "thread", "process"):
-        raise DeclarationError(f'{job}: executor must be "thread" or "process", not {shown(executor)}.')
+        raise DeclarationError(f'{job}: executor must be "thread" or "process", not {short_repr(executor)}.')
     return executor == "process"
 
 
 def _aliases(value: object, *, job: str, name: str) -> tuple[str, ...]:
     if isinstance(value, str) or not isinstance(value, Sequence):
-        raise DeclarationError(f'{job}: `aliases` is {shown(value)}. Pass a tuple of names, for example ("old.name",).')
+        raise DeclarationError(
+            f'{job}: `aliases` is {short_repr(value)}. Pass a tuple of names, for example ("old.name",).'
+        )
     aliases: list[str] = []
     for alias in cast("Sequence[object]", value):
         text = job_name(alias, what=f"{job}: an alias")
         if text == name or text in aliases:
             raise DeclarationError(
-                f"{job}: the alias {shown(text)} repeats the job's name or another alias. Remove it."
+                f"{job}: the alias {short_repr(text)} repeats the job's name or another alias. Remove it."
             )
         aliases.append(text)
     return tuple(aliases)
@@ -239,11 +241,11 @@ def _aliases(value: object, *, job: str, name: str) -> tuple[str, ...]:
 def _accepts(value: object, *, job: str) -> tuple[Callable[..., Any], ...]:
     usage = "Pass a list of functions with the earlier parameters."
     if isinstance(value, str) or not isinstance(value, Sequence):
-        raise DeclarationError(f"{job}: `accepts` is {shown(value)}. {usage}")
+        raise DeclarationError(f"{job}: `accepts` is {short_repr(value)}. {usage}")
     functions = tuple(cast("Sequence[Callable[..., Any]]", value))
     for each in functions:
         if not isinstance(each, FunctionType):
-            raise DeclarationError(f"{job}: `accepts` has {shown(each)} in it. {usage}")
+            raise DeclarationError(f"{job}: `accepts` has {short_repr(each)} in it. {usage}")
     return functions
 
 

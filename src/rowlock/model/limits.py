@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from rowlock.errors import DeclarationError
-from rowlock.model.validation import KEY_BYTES, check_int, check_span, check_text, shown
+from rowlock.model.validation import KEY_BYTES, check_int, check_span, check_text, short_repr
 
 CONCURRENCY_MAX = 10_000
 RATE_MAX = 1_000_000
@@ -30,7 +30,8 @@ class Template:
         self._what = what
         if not all(name.isidentifier() for name in self.fields) or set("{}") & set(_FIELD.sub("", self.text)):
             raise DeclarationError(
-                f'{what} is {shown(text)}. Put only the name of a field in braces, for example "customer:{{customer}}".'
+                f"{what} is {short_repr(text)}. Put only the name of a field in braces, for example "
+                f'"customer:{{customer}}".'
             )
 
     def unknown_field(self, fields: Collection[str]) -> str | None:
@@ -72,7 +73,7 @@ class Limit:
 def read_limit(name: object, concurrency: object, rate: object, every: object, per: object) -> Limit:
     """Check the arguments of `app.limit`. Raises DeclarationError."""
     name = check_text(name, what="app.limit: name", high=NAME_MAX)
-    where = f"limit {shown(name)}"
+    where = f"limit {short_repr(name)}"
     if set(":{}") & set(name):
         raise DeclarationError(
             f"{where}: the name can't contain a colon or braces. To limit each customer separately, for example, use "
@@ -87,7 +88,7 @@ def read_limit(name: object, concurrency: object, rate: object, every: object, p
     counted = None if per is None else Template(per, what=f"{where}: `per`")
     if counted is not None and not counted.fields:
         raise DeclarationError(
-            f"{where}: `per` is {shown(per)}, which has no placeholder. Put a parameter in braces, as in "
+            f"{where}: `per` is {short_repr(per)}, which has no placeholder. Put a parameter in braces, as in "
             'per="{customer}".'
         )
     return Limit(

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from rowlock.errors import ArgumentError
 from rowlock.model.error_text import clean_summary
-from rowlock.model.validation import MAX_ID, check_int, shown
+from rowlock.model.validation import MAX_ID, check_int, short_repr
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,5 +31,5 @@ def checked_progress(done: int, total: int | None, note: str | None) -> Progress
     if total is not None:
         check_int(total, what="ctx.progress: `total`", low=0, high=MAX_ID, error_class=ArgumentError)
     if note is not None and not isinstance(note, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentError(f"ctx.progress: `note` must be a str, not {shown(note)}.")
+        raise ArgumentError(f"ctx.progress: `note` must be a str, not {short_repr(note)}.")
     return Progress(done, total, None if note is None else clean_summary(note))

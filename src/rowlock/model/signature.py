@@ -14,7 +14,7 @@ from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_o
 from rowlock.errors import DeclarationError
 from rowlock.model.introspection import evaluate_annotation, inspect_signature, is_type_alias
 from rowlock.model.outcomes import Outcome
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
@@ -136,7 +136,7 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
     elif isinstance(handler, types.MethodType | staticmethod | classmethod):
         what = "a method"
     elif not isinstance(function, types.FunctionType):
-        what = shown(function)
+        what = short_repr(function)
     elif function.__name__ == "<lambda>":
         what = "a lambda"
     elif (owner := function.__qualname__.rpartition(".")[0]) and not owner.endswith("<locals>"):

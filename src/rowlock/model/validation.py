@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import TypeVar, cast
 
 from rowlock.errors import ArgumentError, DeclarationError, RowlockError
-from rowlock.model.durations import SPANS, parsed, show
+from rowlock.model.durations import SPANS, parse_duration, show
 from rowlock.model.masking import mask_urls
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ HEADERS_BYTES = 8 * 1024
 ErrorClass = type[RowlockError]
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """Format a value for an error message: short, and without the contents of objects, which may be secret."""
     if isinstance(value, int) and value.bit_length() > 64:  # Python prints no integer of more than 4,300 digits
         return f"({'-' if value < 0 else ''}2**{value.bit_length() - 1} or more)"
@@ -44,7 +44,7 @@ def shown(value: object) -> str:
     return f"an object of type {type(value).__name__}"
 
 
-def counted(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     """Return "1 record" or "3 records"."""
     return f"{number:,} {noun}{'s' * (number != 1)}"
 
@@ -80,17 +80,17 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 def check_text(value: object, *, what: str, high: int, error_class: ErrorClass = DeclarationError) -> str:
     """Check a string of 1 to `high` bytes of UTF-8 that isn't blank and that every database can store."""
     if not isinstance(value, str):
-        raise error_class(f"{what} is {shown(value)}, not a str. Pass a string of 1 to {high} bytes.")
+        raise error_class(f"{what} is {short_repr(value)}, not a str. Pass a string of 1 to {high} bytes.")
     try:
         size = len(value.encode())
     except UnicodeEncodeError:
         raise error_class(
-            f"{what} is {shown(value)}, which has a lone surrogate that UTF-8 can't store. Remove it."
+            f"{what} is {short_repr(value)}, which has a lone surrogate that UTF-8 can't store. Remove it."
         ) from None
     if not value.strip():
-        raise error_class(f"{what} is {shown(value)}, which is blank. Pass a string of 1 to {high} bytes.")
+        raise error_class(f"{what} is {short_repr(value)}, which is blank. Pass a string of 1 to {high} bytes.")
     if "\0" in value:
-        raise error_class(f"{what} is {shown(value)}, which has a NUL character. Remove it.")
+        raise error_class(f"{what} is {short_repr(value)}, which has a NUL character. Remove it.")
     if size > high:
         raise error_class(f"{what} has {size:,} bytes of UTF-8, more than {high:,}. Shorten it.")
     return value
@@ -99,9 +99,11 @@ def check_text(value: object, *, what: str, high: int, error_class: ErrorClass =
 def check_int(value: object, *, what: str, low: int, high: int, error_class: ErrorClass = DeclarationError) -> int:
     """Check a whole number in `low..high`. A bool isn't a number here."""
     if isinstance(value, bool) or not isinstance(value, int):
-        raise error_class(f"{what} is {shown(value)}, not an int. Pass a whole number from {low:,} to {high:,}.")
+        raise error_class(f"{what} is {short_repr(value)}, not an int. Pass a whole number from {low:,} to {high:,}.")
     if not low <= value <= high:
-        raise error_class(f"{what} is {shown(value)}, which is out of bounds. Use a number from {low:,} to {high:,}.")
+        raise error_class(
+            f"{what} is {short_repr(value)}, which is out of bounds. Use a number from {low:,} to {high:,}."
+        )
     return value
 
 
@@ -111,11 +113,11 @@ def check_span(
     """Check a duration in `low..high`, given as a `timedelta`, seconds or a string. Return a `timedelta`."""
     bounds = f"Use a duration of {show(low)} to {show(high)}."
     if isinstance(value, str):
-        if (span := parsed(value)) is None:
-            raise error_class(f"{what} is {shown(value)}, which isn't a duration. Use {SPANS}.")
+        if (span := parse_duration(value)) is None:
+            raise error_class(f"{what} is {short_repr(value)}, which isn't a duration. Use {SPANS}.")
         if low <= span <= high:
             return span
-        raise error_class(f"{what} is {shown(value)}, which is out of bounds. {bounds}")
+        raise error_class(f"{what} is {short_repr(value)}, which is out of bounds. {bounds}")
     if isinstance(value, timedelta):
         # Convert to a plain timedelta, because a subclass (pandas has one) may compare and print differently.
         span = timedelta(value.days, value.seconds, value.microseconds)
@@ -129,7 +131,7 @@ def check_span(
     # Compared as a number first: a timedelta of 1e300 seconds would overflow.
     if low.total_seconds() <= value <= high.total_seconds():
         return timedelta(seconds=value)
-    raise error_class(f"{what} is {shown(value)} s, which is out of bounds. {bounds}")
+    raise error_class(f"{what} is {short_repr(value)} s, which is out of bounds. {bounds}")
 
 
 class Options:
@@ -162,19 +164,19 @@ class Options:
         """Return an option that is True or False, and False if it isn't given."""
         value = self._given.get(name, False)
         if not isinstance(value, bool):
-            raise DeclarationError(f"{self.where}: {name} must be True or False, not {shown(value)}.")
+            raise DeclarationError(f"{self.where}: {name} must be True or False, not {short_repr(value)}.")
         return value
 
 
 def check_headers(value: object, *, what: str) -> dict[str, str]:
     """Check a small mapping of strings to strings: at most 32 entries and 8 KiB, without NUL and lone surrogates."""
     if not isinstance(value, Mapping):
-        raise ArgumentError(f"{what} is {shown(value)}, not a mapping. Pass a dict of strings.")
+        raise ArgumentError(f"{what} is {short_repr(value)}, not a mapping. Pass a dict of strings.")
     headers = dict(cast("Mapping[str, str]", value))
     parts = [*headers, *headers.values()]
     for part in parts:
         if not isinstance(part, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise ArgumentError(f"{what} has {shown(part)} in it, but names and values must be str.")
+            raise ArgumentError(f"{what} has {short_repr(part)} in it, but names and values must be str.")
     if "" in headers:
         raise ArgumentError(f"{what} has a header with an empty name. Add a name, or remove the header.")
     if any("\0" in part for part in parts):

@@ -98,13 +98,13 @@ def lock_timeout_error(db: SqlContext, what: str, *, is_callers: bool) -> Transa
     """Return the error for a lock timeout, in the caller's transaction or in Rowlock's own."""
     if is_callers and db.dialect.has_server:  # the server may have aborted it, and COMMIT wouldn't say so
         return TransactionConflict(
-            f"Another transaction in {where(db)} blocked {what} for longer than your connection allows. Roll back, "
-            "and run the whole transaction again."
+            f"Another transaction in {address_of(db)} blocked {what} for longer than your connection allows. Roll "
+            "back, and run the whole transaction again."
         )
     bound = "its connection allows" if is_callers else f"{db.wait_ms} ms (job.lock_wait_ms)"
     return DatabaseBusy(
-        f"Another transaction in {where(db)} blocked {what} for longer than {bound}, so nothing was written in this "
-        "step. Try again."
+        f"Another transaction in {address_of(db)} blocked {what} for longer than {bound}, so nothing was written in "
+        "this step. Try again."
     )
 
 
@@ -199,7 +199,7 @@ def _is_from_driver(db: SqlContext, error: Exception) -> bool:
 def not_migrated(db: SqlContext) -> NotMigrated:
     """Return the error for a database without Rowlock's tables."""
     return NotMigrated(
-        f"Database {db.name!r} ({where(db)}) doesn't have Rowlock's tables. To create them, {db.migrate_advice}."
+        f"Database {db.name!r} ({address_of(db)}) doesn't have Rowlock's tables. To create them, {db.migrate_advice}."
     )
 
 
@@ -207,17 +207,17 @@ def unavailable(db: SqlContext, error: BaseException, reason: str = "") -> Datab
     """Return the error for a database that can't be used now. The text of `error` is left out."""
     if db.dialect.errors.is_read_only(error):
         return DatabaseUnavailable(
-            f"Database {db.name!r} ({where(db)}) is read-only ({_cause(error)}). It may be a standby, or in the "
+            f"Database {db.name!r} ({address_of(db)}) is read-only ({_cause(error)}). It may be a standby, or in the "
             "middle of a failover. If this lasts, check that its URL points to the primary."
         )
     if resource := db.dialect.errors.shortages.get(db.dialect.errors.code(error)):
         return DatabaseUnavailable(
-            f"Database {db.name!r} ({where(db)}) is out of {resource} ({_cause(error, reason)}). Free up {resource}, "
-            "or raise the limit."
+            f"Database {db.name!r} ({address_of(db)}) is out of {resource} ({_cause(error, reason)}). Free up "
+            f"{resource}, or raise the limit."
         )
     return DatabaseUnavailable(
-        f"Database {db.name!r} ({where(db)}) can't be reached, or closed the connection ({_cause(error, reason)}). "
-        f"{db.dialect.errors.remedy(db)}"
+        f"Database {db.name!r} ({address_of(db)}) can't be reached, or closed the connection "
+        f"({_cause(error, reason)}). {db.dialect.errors.remedy(db)}"
     )
 
 
@@ -225,7 +225,8 @@ def refused(db: SqlContext, error: BaseException, look_at: str = _LOGIN, reason:
     """Return the error for a database that refuses the connection."""
     user = f" as {db.url.username!r}" if db.url.username else ""
     return LoginRefused(
-        f"Database {db.name!r} ({where(db)}) refused the connection{user} ({_cause(error, reason)}). Check {look_at}."
+        f"Database {db.name!r} ({address_of(db)}) refused the connection{user} ({_cause(error, reason)}). Check "
+        f"{look_at}."
     )
 
 
@@ -286,7 +287,7 @@ def aborted_by_outage(db: SqlContext, error: BaseException | None, *, disconnect
     return False
 
 
-def where(db: SqlContext) -> str:
+def address_of(db: SqlContext) -> str:
     """Return a database's address for a message, with all its hosts, and without user and password."""
     return address(db.url, db.schema)
 

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.model.log import log
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
 
@@ -78,4 +78,4 @@ class RowFormat(Generic[T]):
             yield from conn.execute(self.checked.where(id_column.in_(page))).all()
 
     def _key_of(self, row: Any) -> str:
-        return shown(as_str(getattr(row, self.key.name)))
+        return short_repr(as_str(getattr(row, self.key.name)))

@@ -9,7 +9,7 @@ from typing import Any
 
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.admin.records import JobRecord
 from rowlock.testing.finding import EnqueuedJob, Wanted
 
@@ -28,7 +28,7 @@ def wrong_number(
     """Return the message of `assert_enqueued`. A `count` of None means at least one. `numbers` counts jobs by name."""
     matches = [record for record in found if not wanted.differences(record)]
     misses = [record for record in found if wanted.differences(record)]
-    expected = "at least one job" if count is None else counted(count, "job")
+    expected = "at least one job" if count is None else pluralize(count, "job")
     lines = [f"expected {expected} named {job.name!r}{wanted}, but found {len(matches) or 'none'}"]
     if matches:
         lines += ["  found:", *_listed(matches, now)]
@@ -49,7 +49,7 @@ def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedJob], n
 
 def unseen(failures: Sequence[tuple[JobRecord, BaseException]]) -> str:
     """Return the message for handler failures that the test didn't check."""
-    lines = [f"{counted(len(failures), 'attempt')} failed, and the test didn't check `failures`:"]
+    lines = [f"{pluralize(len(failures), 'attempt')} failed, and the test didn't check `failures`:"]
     lines += [
         f"  {record.job} #{record.id}, attempt {record.attempt}: {format_exception_only(error)[0].rstrip()}"
         for record, error in failures[:MAX_SHOWN]

@@ -23,11 +23,11 @@ from rowlock.features.schedules.operations import Schedules
 from rowlock.features.steps.inspection import StepInfo, of_job
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 from rowlock.model.job import Job
 from rowlock.model.log import log
 from rowlock.model.settlement import State
-from rowlock.model.validation import check_int, check_span, shown
+from rowlock.model.validation import check_int, check_span, short_repr
 from rowlock.store.admin import records
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.connections import lost_writes
@@ -94,9 +94,9 @@ class TestApp:
         allow_failures: bool = False,
     ) -> None:
         if not isinstance(app, App):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise ArgumentError(f"TestApp takes a rowlock.App, not {shown(app)}.")
+            raise ArgumentError(f"TestApp takes a rowlock.App, not {short_repr(app)}.")
         if leases not in ("largest", "declared"):
-            raise ArgumentError(f'`leases` is {shown(leases)}, but it must be "largest" or "declared".')
+            raise ArgumentError(f'`leases` is {short_repr(leases)}, but it must be "largest" or "declared".')
         if engine is not None and connection is not None:
             raise ArgumentError("engine= and connection= can't be combined. Pass only one of them to TestApp.")
         self.app = app
@@ -248,7 +248,7 @@ class TestApp:
             self._drain(limit, job, schedules), name="rowlock drain", context=routing.worker_context()
         )
 
-    @intact
+    @keeps_frozen_errors
     @contextmanager
     def worker(self, timeout: Duration = 30) -> Generator[None]:
         """Run a real worker, for what a drain can't show: jobs that run at the same time, or real waiting.
@@ -426,7 +426,7 @@ class TestApp:
         except DeclarationError:
             there = ", ".join(self._test_databases) or "none"
             raise ArgumentError(
-                f"The application has no database {shown(name or 'default')}. Its databases are: {there}."
+                f"The application has no database {short_repr(name or 'default')}. Its databases are: {there}."
             ) from None
 
     def _of(self, job: Job[Any, Any]) -> Database:

@@ -13,7 +13,7 @@ from rowlock.errors import ArgumentError
 from rowlock.features.debounce.merge import merge_all
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store import payload_schemas
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Filter, JobRecord
@@ -103,7 +103,7 @@ def wanted(
             there = f"only {', '.join(names)}" if names else "no parameters"
             raise ArgumentError(f"`where` uses the parameter {name!r}, but job {job.name!r} has {there}.")
     if state is not None and state not in tuple(State):
-        raise ArgumentError(f"There is no state {shown(state)}. Use one of {', '.join(State)}.")
+        raise ArgumentError(f"There is no state {short_repr(state)}. Use one of {', '.join(State)}.")
     return Wanted(where or {}, key, queue, None if state is None else str(state))
 
 
@@ -128,7 +128,9 @@ def numbers(db: Database) -> Mapping[str, int]:
 def require_job(job: object) -> None:
     """Raise `ArgumentError` for anything but a declared job."""
     if not isinstance(job, Job):
-        raise ArgumentError(f"Expected a declared job, not {shown(job)}. Pass the object that @jobs.job(…) returned.")
+        raise ArgumentError(
+            f"Expected a declared job, not {short_repr(job)}. Pass the object that @jobs.job(…) returned."
+        )
 
 
 def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[JobRecord]:

@@ -13,7 +13,7 @@ from rowlock.errors import KitError
 from rowlock.features.debounce.sql import count_calls
 from rowlock.model.settings.settings import RuntimeSettings
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.admin.counts import counts
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.telemetry import attach_telemetry
@@ -80,7 +80,7 @@ def _unfinished_work(app: CaseAppView) -> list[str]:
     """Return descriptions of the jobs and rows that are due or running."""
     # Count debounced calls before jobs, so that a call that becomes a job in between isn't missed.
     calls = sum(db.run(count_calls) for db in app.databases.values())
-    records = [counted(calls, "debounced call")] if calls else []
+    records = [pluralize(calls, "debounced call")] if calls else []
     records += [
         f"{number} {count.state} in queue {count.queue!r}"
         for db in app.databases.values()
@@ -88,7 +88,7 @@ def _unfinished_work(app: CaseAppView) -> list[str]:
         if (number := count.count if count.state is State.RUNNING else count.due)
     ]
     return records + [
-        f"{counted(number, 'row')} of {each.name!r}"
+        f"{pluralize(number, 'row')} of {each.name!r}"
         for each in app.subscriptions
         if (number := app.databases[each.database].run(rows.unfinished, each))
     ]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.store.history import MINUTE, Counters, combined
 from rowlock.web.words import duration
 
@@ -87,7 +87,7 @@ def _chart(title: str, history: History, measure: Callable[[Counters], Bar], *, 
         normal = min(max(bar.normal / top * 100, MIN_HEIGHT), 100 - failed) if bar.normal else 0.0
         tail = max(bar.height / top * 100 - normal - failed, 0.0) if bar.tail else 0.0
         bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed, tail))
-    caption = f"peak {'minute' if width == MINUTE else about(width)}: {tallest.label}" if tallest.height else "none"
+    caption = f"peak {'minute' if width == MINUTE else humanize(width)}: {tallest.label}" if tallest.height else "none"
     ticks = [duration(timedelta(seconds=value)) if is_time else f"{value:,.0f}" for value in (top, tick)]
     return Chart(title, bars, caption, len(bars) * width, combined(history.values()), [*ticks, "0"])
 

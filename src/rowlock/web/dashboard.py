@@ -24,7 +24,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from rowlock.admin.schemas.scope import listed
 from rowlock.errors import DeclarationError
 from rowlock.model.access import Access, Authorize
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.error_text import frames_of, innermost_frame
 from rowlock.model.job_filter import FILTERS
 from rowlock.store.admin import forms
@@ -93,7 +93,7 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count, listed)
+    named = (words.ago, words.since, words.exact, words.duration, humanize, words.number, words.job_count, listed)
     filters: dict[str, Any] = {each.__name__: each for each in (*named, words.subject, frames_of, innermost_frame)}
     environment.filters.update(filters)
     environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})

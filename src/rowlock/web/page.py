@@ -22,7 +22,7 @@ from rowlock.admin.workers import Workers
 from rowlock.features.schedules.operations import Schedules
 from rowlock.model.access import Access
 from rowlock.model.settlement import State
-from rowlock.model.validation import parsed_id, shown
+from rowlock.model.validation import parsed_id, short_repr
 from rowlock.store.admin.counts import unresolved
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
@@ -119,7 +119,7 @@ class PageContext:
     def checked_schema(self, name: str) -> str:
         """Return a database name that a form has sent. Raises HTTPException unless the page covers it."""
         if name not in self.scope.databases:
-            raise HTTPException(400, f"There is no schema {shown(name)} on this page. Choose one from the menu.")
+            raise HTTPException(400, f"There is no schema {short_repr(name)} on this page. Choose one from the menu.")
         return name
 
     # --- request values -----------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from typing import Any
 
 from rowlock.errors import StartRefused
 from rowlock.model.log import log
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.connections.lines import Line, in_line
@@ -398,8 +398,8 @@ class Worker:
                 log.warning(
                     "stopped with %s still running and %s not saved. Those jobs will run again when their leases "
                     "expire.",
-                    counted(left, "handler"),
-                    counted(sum(p.backlog for p in self.database_workers), "outcome"),
+                    pluralize(left, "handler"),
+                    pluralize(sum(p.backlog for p in self.database_workers), "outcome"),
                 )
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)

@@ -18,7 +18,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from rowlock.admin.filters import checked_by
 from rowlock.admin.schemas.scope import Scope
 from rowlock.errors import ArgumentError
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import AuditEntry
 from rowlock.store.admin.records import MAX_ID, JobRecord
@@ -57,7 +57,7 @@ class Cursor:
         are_ids = all(re.fullmatch("[0-9]{0,19}", id) and int(id or 0) <= MAX_ID for id in ids)
         if checksum != self._checksum or len(ids) != len(self.after) or not are_ids:
             fault = "isn't a position in this list" if scope.has_several else "isn't a whole number, or is too large"
-            raise ArgumentError(f"The page cursor {shown(after)} {fault}. Start again at the first page.")
+            raise ArgumentError(f"The page cursor {short_repr(after)} {fault}. Start again at the first page.")
         self.after = {name: int(id) if id else None for name, id in zip(self.after, ids, strict=True)}
 
     def merge(self, pages: Mapping[str, _Page[T]], limit: int, time: Callable[[T], datetime]) -> MergedPage[T]:

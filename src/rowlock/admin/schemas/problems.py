@@ -10,7 +10,7 @@ from rowlock.admin.diagnosis import dead_letters, of_groups
 from rowlock.admin.schemas.sums import SharedFailure, grouped
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.admin.counts import REST
 
 _STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCKED, ProblemKind.DEAD: State.DEAD}
@@ -50,7 +50,7 @@ def _cause(problem: Problem) -> object:
 
 def _of_failures(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
     schemas = tuple(sorted({name for each in groups for name in each.schemas}))
-    found = of_groups(worst.kind, groups, worst.advice, where=f" in {counted(len(schemas), 'schema')}")
+    found = of_groups(worst.kind, groups, worst.advice, where=f" in {pluralize(len(schemas), 'schema')}")
     database = max(groups, key=lambda each: (each.job != REST, each.count)).schemas[0]  # where `job_id` is
     return replace(found, needs_attention=worst.needs_attention, database=database, schemas=schemas)
 
@@ -63,7 +63,7 @@ def _likewise(worst: Problem, same: Sequence[Problem], schemas: tuple[str, ...])
         summary = f"{worst.summary} in {len(schemas):,} schemas"
     else:
         where = "" if worst.database in worst.summary else f" in {worst.database}"
-        summary = f"{worst.summary}{where}, and likewise in {counted(len(schemas) - 1, 'other schema')}"
+        summary = f"{worst.summary}{where}, and likewise in {pluralize(len(schemas) - 1, 'other schema')}"
     everywhere = command[:-2] if command[-2:-1] == ("--database",) else command
     if command[:2] == ("jobs", "list"):
         command = everywhere

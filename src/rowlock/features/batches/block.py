@@ -21,7 +21,7 @@ from rowlock.errors import ConnectionTypeError
 from rowlock.features.batches import callbacks
 from rowlock.features.batches.sql import EnqueuedCallback, end_empty
 from rowlock.model.batches import Batch
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 from rowlock.model.job import Call
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.caller import AMBIENT, Binding, async_connection, sync_connection
@@ -73,7 +73,7 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     ) -> bool | None:
         return await self._ablock.__aexit__(type, value, traceback)
 
-    @intact
+    @keeps_frozen_errors
     @contextmanager
     def _sync(self) -> Generator[Batch]:
         joined = self._joined()
@@ -84,7 +84,7 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
                 yield batch
             run(_end_empty(self._db, batch, self._on_empty))
 
-    @intact
+    @keeps_frozen_errors
     @asynccontextmanager
     async def _async(self) -> AsyncGenerator[Batch]:
         joined = self._joined()

@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.features.batches.sql import NOT_ENDED
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext, database_now
@@ -56,7 +56,7 @@ SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w
 def _problem(db: SqlContext, batches: Sequence[Any], why: str, advice: str) -> Problem:
     first = batches[0].id
     callback = as_str(batches[0].job)
-    others = f" and {counted(len(batches) - 1, 'other')} are" if len(batches) > 1 else " is"
+    others = f" and {pluralize(len(batches) - 1, 'other')} are" if len(batches) > 1 else " is"
     command = ("batches", "show", str(first), *db.database_option)
     summary = f"Batch {first} (callback {callback}){others} still open {why}"
     return Problem(ProblemKind.STUCK_BATCH, summary, advice, command, count=len(batches), job=callback)

@@ -9,7 +9,7 @@ from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce import sql
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.store import schema
@@ -48,7 +48,7 @@ def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[
     name = as_str(row.job)
     yield Problem(
         ProblemKind.POSTPONED_JOB,
-        f"Debounced job {row.job_id} ({name}) has been postponed by {about(delay)}",
+        f"Debounced job {row.job_id} ({name}) has been postponed by {humanize(delay)}",
         "Each enqueue of its key postpones it again. Set debounce_max to limit that, or run the job now.",
         ("jobs", "explain", str(row.job_id), *db.database_option),
         needs_attention=delay > NEEDS_ATTENTION_AFTER,

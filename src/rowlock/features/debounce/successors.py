@@ -11,10 +11,10 @@ from sqlalchemy.engine import Connection
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
 from rowlock.features.debounce.merge import last_call
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.admin.records import listed, phase_of
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
@@ -55,7 +55,7 @@ def cancel_notice(jobs: Mapping[Database, Collection[int]]) -> str:
     count = sum(len(db.run(sql.keys_after, ids)) for db, ids in jobs.items() if ids)
     if not count:
         return ""
-    return f"{counted(count, 'debounced successor')} with newer arguments will still run after the cancel."
+    return f"{pluralize(count, 'debounced successor')} with newer arguments will still run after the cancel."
 
 
 def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[Problem]:
@@ -70,8 +70,8 @@ SELECT d.waits_for_id, d.created_at
     rows = fetch(conn, text(statement).columns(created_at=Instant), {"before": db.dialect.to_db(now - GRACE)})
     if not (late := [row for row in rows if now - row.created_at > max_wait]):
         return
-    calls = f"{counted(len(late), 'debounced call')} {'is' if len(late) == 1 else 'are'} waiting"
-    summary = f"{calls}. The oldest has waited {about(now - late[0].created_at)}"
+    calls = f"{pluralize(len(late), 'debounced call')} {'is' if len(late) == 1 else 'are'} waiting"
+    summary = f"{calls}. The oldest has waited {humanize(now - late[0].created_at)}"
     ahead = listed(conn, db, [late[0].waits_for_id])
     job = next((each for each in ahead if each.state is State.PENDING or each.compensation in SAGA), None)
     if job is None:

@@ -7,7 +7,7 @@ from collections import Counter
 from rowlock.features.expiry.sql import cancel_expired, next_expiry
 from rowlock.model.log import log
 from rowlock.model.settlement import ErrorCategory
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
@@ -31,7 +31,7 @@ class Expirer(Service):
         # A missed deadline gets no warning, because it is an ending that the workflow has planned.
         expired = Counter(each.job for each in page.cancelled if each.category == ErrorCategory.EXPIRED)
         for job, count in expired.items():
-            log.warning("database %r: cancelled %s of %r", self.db.name, counted(count, "expired job"), job)
+            log.warning("database %r: cancelled %s of %r", self.db.name, pluralize(count, "expired job"), job)
         self._resources.events.emit_moved(page.cancelled, self.db.name, self._resources.tally)
         if page.wait_s == 0:
             self._locked += page.locked

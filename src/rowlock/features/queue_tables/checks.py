@@ -10,9 +10,9 @@ from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, 
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.connections.database import Database
-from rowlock.store.driver_errors import where
+from rowlock.store.driver_errors import address_of
 from rowlock.worker.runtime.threads import on_a_thread
-from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.runtime.timeouts import with_timeout
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.setup.findings import handler_problems, not_configured
 from rowlock.worker.setup.multi_primary import multi_primary_problem
@@ -24,17 +24,18 @@ async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequen
     """Raise `StartRefused` if a pooler or a cluster makes a subscription's locks ineffective or unsafe."""
     locked = [each.name for each in subscriptions if is_held(each.table.claim)]
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
-    if db.pooler and keyed and await bounded(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
+    if db.pooler and keyed and await with_timeout(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
         raise StartRefused(
             f"Subscription {keyed[0]!r} claims its rows with session locks, which don't work through a transaction "
-            f"pooler such as PgBouncer. Connect to database {db.name!r} ({where(db)}) directly, or use claim=Lease(…)."
+            f"pooler such as PgBouncer. Connect to database {db.name!r} ({address_of(db)}) directly, or use "
+            "claim=Lease(…)."
         )
-    if locked and (problem := await bounded(db, multi_primary_problem(app, db), TRY_S)):
+    if locked and (problem := await with_timeout(db, multi_primary_problem(app, db), TRY_S)):
         raise StartRefused(
             f"Subscription {locked[0]!r} claims its rows with locks, but {problem}. You can also use claim=Lease(…)."
         )
     # A failed handler's writes are rolled back to a savepoint, so that its row stays locked.
-    if locked and (server := await bounded(db, db.aread(db.dialect.catalog.savepoint_problem), TRY_S)):
+    if locked and (server := await with_timeout(db, db.aread(db.dialect.catalog.savepoint_problem), TRY_S)):
         raise StartRefused(
             f"Subscription {locked[0]!r} claims its rows with locks, but database {db.name!r} is {server}, or use "
             "claim=Lease(…)."

@@ -25,7 +25,7 @@ from rowlock.worker.consumer import Consumer, ConsumerServices
 from rowlock.worker.lease_renewer import RenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.runtime.threads import on_a_thread
-from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.runtime.timeouts import with_timeout
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.state.resources import WorkerResources
 
@@ -73,14 +73,14 @@ class TableConsumer(Consumer):
         await refuse_useless_locks(self._app, self._db, self._subscriptions)
         warnings: list[str] = []
         for each in self._subscriptions:
-            warnings += await bounded(self._db, self._db.arun(_prepare_table, self._rows(each)), TRY_S)
+            warnings += await with_timeout(self._db, self._db.arun(_prepare_table, self._rows(each)), TRY_S)
         if warnings and not await self._is_local_time_utc():
             for warning in warnings:
                 log.warning("%s", warning)
 
     async def _is_local_time_utc(self) -> bool:
         try:
-            return await bounded(self._db, on_a_thread(lambda: local_defaults.is_utc(self._db)), TRY_S)
+            return await with_timeout(self._db, on_a_thread(lambda: local_defaults.is_utc(self._db)), TRY_S)
         except Exception:  # noqa: BLE001 - only a warning depends on it, so it must not fail the start
             return False
 

@@ -10,9 +10,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.counts import held_groups
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.validation import counted, shown
+from rowlock.model.validation import pluralize, short_repr
 from rowlock.store.sql_context import SqlContext, database_now
 
 
@@ -27,9 +27,9 @@ def fifo_problems(
     now = database_now(conn, db)
     yield Problem(
         ProblemKind.HELD_GROUP,
-        f"{counted(rows, 'due row')} of {subscription.name!r} {'is' if rows == 1 else 'are'} held up in "
-        f"{counted(len(groups), 'FIFO group')}. Row {shown(first.id)} must run first, but isn't due for "
-        f"{about(first.until - now)}",
+        f"{pluralize(rows, 'due row')} of {subscription.name!r} {'is' if rows == 1 else 'are'} held up in "
+        f"{pluralize(len(groups), 'FIFO group')}. Row {short_repr(first.id)} must run first, but isn't due for "
+        f"{humanize(first.until - now)}",
         "If that row has failed, find the error in the workers' logs and fix it. To unblock its group, set the row's "
         "run_at to now, or delete the row.",
         needs_attention=any(each.until - (each.oldest or now) > max_wait for each in groups),

@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 from rowlock.store.connections import lost_writes
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import lock_timeouts_translated
@@ -18,7 +18,7 @@ from rowlock.worker.attempts.stray_tasks import note_write
 from rowlock.worker.setup.application import AppView
 
 
-@intact
+@keeps_frozen_errors
 @contextmanager
 def publishing(app: AppView, subscription: Subscription[Any], caller: object, conn: Connection) -> Generator[None]:
     """Treat the block's insert like an enqueue. `conn` is the connection behind `caller`, which can be a session."""

@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.log import log
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.driver.round_trip import Spacing
 from rowlock.store.protocols import Skip
 from rowlock.store.types import MovedJob
@@ -152,6 +152,6 @@ class ExhaustedRows(Service):
         found = await self._fail_exhausted(MAX_EXHAUSTED)
         self.health.record_success()
         if found:
-            log.warning("%s: gave up on %s with no attempts left", self._name, counted(len(found), "row"))
+            log.warning("%s: gave up on %s with no attempts left", self._name, pluralize(len(found), "row"))
             self._resources.events.emit_moved(found, self.db.name, self._resources.tally, is_row=True)
         return self._pause_s if len(found) < MAX_EXHAUSTED else 0.0

@@ -11,7 +11,7 @@ from rowlock.features.retention.lifecycle import Lifecycle, dedupe_floor
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 
 
 class RetentionDeclarations:
@@ -77,7 +77,7 @@ class RetentionDeclarations:
         def declare(guard: G) -> G:
             if not callable(guard) or inspect.iscoroutinefunction(guard):
                 raise DeclarationError(
-                    f"app.retention_guard: {shown(guard)} is not a sync function. Pass a plain `def`."
+                    f"app.retention_guard: {short_repr(guard)} is not a sync function. Pass a plain `def`."
                 )
             self._lifecycles.guard(table, guard)
             return guard

@@ -11,7 +11,7 @@ from rowlock.errors import DeclarationError
 from rowlock.features.retention.reports import CREATED_AT, MinimumRetention
 from rowlock.model.durations import Duration, show
 from rowlock.model.introspection import inspect_signature
-from rowlock.model.validation import check_span, shown, with_stop
+from rowlock.model.validation import check_span, short_repr, with_stop
 
 LifecycleClass: TypeAlias = Literal["record", "transient", "telemetry", "event", "audit"]
 CLASSES: Final[tuple[LifecycleClass, ...]] = ("record", "transient", "telemetry", "event", "audit")
@@ -30,8 +30,8 @@ def window(value: object, *, what: str) -> timedelta:
     span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)
     if span < timedelta(hours=1) and _AMBIGUOUS.fullmatch(str(value)):
         raise DeclarationError(
-            f"{what} is {shown(value)}, which is only {show(span)}. For days, use a value such as '7d'. If you really "
-            f"want such a short time, use '{span.total_seconds():g}s'."
+            f"{what} is {short_repr(value)}, which is only {show(span)}. For days, use a value such as '7d'. If you "
+            f"really want such a short time, use '{span.total_seconds():g}s'."
         )
     return span
 
@@ -78,7 +78,7 @@ class Ttl:
         self.only_when = _only_when(only_when, "Ttl")
 
     def __repr__(self) -> str:
-        return f"Ttl({shown(self.column)}, {show(self.expire_after)!r})"
+        return f"Ttl({short_repr(self.column)}, {show(self.expire_after)!r})"
 
 
 class Archive:
@@ -108,7 +108,7 @@ class Archive:
         self.database = database
 
     def __repr__(self) -> str:
-        return f"Archive({shown(self.to)})"
+        return f"Archive({short_repr(self.to)})"
 
 
 class Lifecycle:
@@ -137,11 +137,13 @@ class Lifecycle:
         **misplaced: Never,
     ) -> None:
         if kind not in CLASSES:
-            raise DeclarationError(f"Lifecycle: there is no class {shown(kind)}. The classes are {', '.join(CLASSES)}.")
+            raise DeclarationError(
+                f"Lifecycle: there is no class {short_repr(kind)}. The classes are {', '.join(CLASSES)}."
+            )
         _refuse_misplaced("Lifecycle", misplaced)
         for name, value, of in (("retention", retention, Retention), ("ttl", ttl, Ttl), ("archive", archive, Archive)):
             if value is not None and not isinstance(value, of):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-                raise DeclarationError(f"Lifecycle: {name} is {shown(value)}, but it must be a {of.__name__}(…).")
+                raise DeclarationError(f"Lifecycle: {name} is {short_repr(value)}, but it must be a {of.__name__}(…).")
         self.kind: LifecycleClass = kind
         self.retention = retention
         self.ttl = ttl
@@ -223,7 +225,8 @@ def _only_when(given: object, what: str) -> Mapping[Any, object]:
         return {}
     if not isinstance(given, Mapping):
         raise DeclarationError(
-            f"{what}: only_when is {shown(given)}. Pass a dict of columns and values, for example {{'status': 'sent'}}."
+            f"{what}: only_when is {short_repr(given)}. Pass a dict of columns and values, for example "
+            f"{{'status': 'sent'}}."
         )
     wanted = cast("Mapping[Any, object]", given)
     if not wanted:
@@ -231,7 +234,7 @@ def _only_when(given: object, what: str) -> Mapping[Any, object]:
     for name, value in wanted.items():
         if isinstance(value, list | tuple | set | frozenset) and not value:
             raise DeclarationError(
-                f"{what}: only_when has no value for {shown(name)}, so no row would ever be deleted. Add a value."
+                f"{what}: only_when has no value for {short_repr(name)}, so no row would ever be deleted. Add a value."
             )
     return dict(wanted)
 
@@ -278,12 +281,12 @@ def overridden(
         return declared, None
     where = f"retention.overrides.{table}"
     if declared is None:
-        return None, f"{where} is {shown(text)}, but these rows are kept forever. Remove the override."
+        return None, f"{where} is {short_repr(text)}, but these rows are kept forever. Remove the override."
     try:
         span = window(text, what=where)
         refuse_below(table, span, floors)
     except DeclarationError as refusal:
-        reason = str(refusal) if str(refusal).startswith(where) else f"{where} is {shown(text)}: {refusal}"
+        reason = str(refusal) if str(refusal).startswith(where) else f"{where} is {short_repr(text)}: {refusal}"
         return declared, f"{with_stop(reason)} For now, Rowlock keeps the rows for the declared {show(declared)}."
     return span, None
 

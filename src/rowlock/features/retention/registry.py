@@ -22,7 +22,7 @@ from rowlock.features.retention.tables import (
     time_of,
 )
 from rowlock.model.settlement import State
-from rowlock.model.validation import check_text, shown
+from rowlock.model.validation import check_text, short_repr
 from rowlock.store import schema
 from rowlock.store.feature import StoreFeature
 from rowlock.store.sql_context import SqlContext
@@ -94,7 +94,7 @@ class Lifecycles:
         """Declare one table's lifecycle. Raises DeclarationError."""
         if not isinstance(lifecycle, Lifecycle):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise DeclarationError(
-                f"app.lifecycle takes a Lifecycle, not {shown(lifecycle)}. Create one with Lifecycle(…)."
+                f"app.lifecycle takes a Lifecycle, not {short_repr(lifecycle)}. Create one with Lifecycle(…)."
             )
         table = table_of(given, what="app.lifecycle")
         what = f"app.lifecycle of table {table.fullname!r}"
@@ -163,7 +163,7 @@ class Lifecycles:
         there = list(self._databases())
         if database not in there:
             raise DeclarationError(
-                f"{what}: there is no database named {shown(database)}. The databases are: "
+                f"{what}: there is no database named {short_repr(database)}. The databases are: "
                 f"{', '.join(map(repr, there)) or 'none'}."
             )
 

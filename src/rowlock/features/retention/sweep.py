@@ -25,7 +25,7 @@ from rowlock.store.connections.lines import Line
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.runtime import fault_points
-from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.runtime.timeouts import with_timeout
 
 Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""
@@ -180,7 +180,7 @@ class Sweep:
         """Find the table's margin. Raise `TableFailed` if it stays unknown, so that no row is deleted on a guess."""
         work = partial(self._margins.add_to, scan.subject)
         try:
-            scan.subject = await bounded(self._db, self._blocking(work), TIMEOUT_S)
+            scan.subject = await with_timeout(self._db, self._blocking(work), TIMEOUT_S)
         except (DatabaseUnavailable, LoginRefused) as error:  # the sweep's own connections may still work
             raise TableFailed from error
         scan.lacks_margin = False
@@ -267,13 +267,15 @@ class Sweep:
         timed = self._pace.write
         fault_points.hit("sweeper")
         if subject.archive is None:
-            return await bounded(self._db, self._db.arun(timed, remove, *args), TIMEOUT_S, Line.UPKEEP)
+            return await with_timeout(self._db, self._db.arun(timed, remove, *args), TIMEOUT_S, Line.UPKEEP)
         target = self._databases[subject.archive.database]
         if target is self._db:
-            moved: Moved = await bounded(self._db, self._db.arun(timed, move, *args, None), TIMEOUT_S, Line.UPKEEP)
+            moved: Moved = await with_timeout(self._db, self._db.arun(timed, move, *args, None), TIMEOUT_S, Line.UPKEEP)
         else:
             server = self._db if self._db.dialect.has_server else target
-            moved = await bounded(server, self._blocking(lambda: self._db.run(timed, move, *args, target)), TIMEOUT_S)
+            moved = await with_timeout(
+                server, self._blocking(lambda: self._db.run(timed, move, *args, target)), TIMEOUT_S
+            )
         for _ in range(moved.taken):
             self._record_error(
                 scan,
@@ -286,7 +288,7 @@ class Sweep:
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")
-        return await bounded(self._db, self._db.aread(self._pace.read, function, *args), TIMEOUT_S, Line.UPKEEP)
+        return await with_timeout(self._db, self._db.aread(self._pace.read, function, *args), TIMEOUT_S, Line.UPKEEP)
 
     def _has_time(self) -> bool:
         return monotonic() < self._until

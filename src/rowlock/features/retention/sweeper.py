@@ -17,7 +17,7 @@ from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
 from rowlock.features.retention.sweep_lease import EVERY, SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.model.log import log
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.migrations import verify_version
@@ -138,13 +138,15 @@ class Sweeper(Service):
                 self._logged.add(sentence)
                 log.warning("%s", sentence)
         if report.swept or report.errors:
-            where = ", ".join(f"{counted(each.swept, 'row')} from {each.table}" for each in report.tables if each.swept)
+            where = ", ".join(
+                f"{pluralize(each.swept, 'row')} from {each.table}" for each in report.tables if each.swept
+            )
             log.info(
                 "database %r: swept %s in %.1f s.%s%s%s%s",
                 self.db.name,
                 where or "no rows",
                 report.seconds,
-                f" Skipped {counted(report.skipped, 'expired row')}." if report.skipped else "",
+                f" Skipped {pluralize(report.skipped, 'expired row')}." if report.skipped else "",
                 f" Freed {report.reclaimed:,} bytes." if report.reclaimed else "",
                 "" if report.finished else " The sweep isn't finished, and will continue soon.",
                 "".join(f" Error: {error}." for error in report.errors),

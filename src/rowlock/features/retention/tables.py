@@ -14,7 +14,7 @@ from sqlalchemy import Column, ColumnElement, Table
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle
 from rowlock.model import columns as declared
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.sql_context import SqlContext
 
@@ -159,12 +159,12 @@ def _check_value(column: Column[Any], value: object, *, what: str) -> None:
         texts = kind.enums
         if not known and not (isinstance(value, str) and value in texts):
             raise DeclarationError(
-                f"{what}: only_when has {shown(value)} for {column.name!r}. Use one of {', '.join(texts)}."
+                f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use one of {', '.join(texts)}."
             )
     elif isinstance(kind, sa.Boolean) and value not in (True, False):
-        raise DeclarationError(f"{what}: only_when has {shown(value)} for {column.name!r}. Use True or False.")
+        raise DeclarationError(f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use True or False.")
     elif not isinstance(value, Hashable):  # a dict or a list in a list
-        raise DeclarationError(f"{what}: only_when has {shown(value)} for {column.name!r}. Use a single value.")
+        raise DeclarationError(f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use a single value.")
 
 
 def archive_of(subject: SweptTable, given: object, database: str, *, what: str) -> ArchiveTarget:

@@ -8,7 +8,7 @@ from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 
 from rowlock.features.retention.registry import TELEMETRY_CLASSES, own_tables
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.telemetry import TELEMETRY, holder
@@ -26,7 +26,7 @@ def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[st
         count = conn.execute(select(func.count()).select_from(table)).scalar_one()
         if count:
             found.append(
-                f"Table {name} of database {db.name!r} still has {counted(count, 'row')} from before it moved to "
+                f"Table {name} of database {db.name!r} still has {pluralize(count, 'row')} from before it moved to "
                 f"database {TELEMETRY!r}. Rowlock deletes such rows when they expire."
             )
     return found

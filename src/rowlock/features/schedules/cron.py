@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo, available_timezones
 from rowlock.errors import ArgumentError
 from rowlock.features.schedules.cron_describe import describe
 from rowlock.features.schedules.cron_parser import FIELDS, LAST, parse
-from rowlock.model.validation import check_int, shown
+from rowlock.model.validation import check_int, short_repr
 
 MINUTE = timedelta(minutes=1)
 COUNT_MAX = 10_000
@@ -48,7 +48,9 @@ class Cron:
 
     def __init__(self, text: str, timezone: str | EllipsisType = ...) -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise ArgumentError(f'cron is {shown(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".')
+            raise ArgumentError(
+                f'cron is {short_repr(text)}, not a string. Pass five fields, for example "0 9 * * 1-5".'
+            )
         self.text = text
         self._parsed = parse(text)
         self._fields: tuple[frozenset[int], ...] = self._parsed.fields
@@ -249,7 +251,9 @@ class Cron:
 
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
-        raise ArgumentError(f'Cron: timezone is {shown(name)}, not a string. Pass a name, for example "Europe/Berlin".')
+        raise ArgumentError(
+            f'Cron: timezone is {short_repr(name)}, not a string. Pass a name, for example "Europe/Berlin".'
+        )
     if name == "localtime":
         raise ArgumentError(
             f'Cron: the time zone {name!r} differs between machines. Use a name such as "Europe/Berlin".'
@@ -262,18 +266,20 @@ def _zone_info(name: object) -> ZoneInfo:
     hint = f"Did you mean {near[0]}?" if near else 'Use a name such as "Europe/Berlin".'
     if not known:
         hint = "This system has no time zones, so install the package tzdata."
-    raise ArgumentError(f"Cron: the time zone {shown(name)} is unknown. {hint}")
+    raise ArgumentError(f"Cron: the time zone {short_repr(name)} is unknown. {hint}")
 
 
 def _utc(value: object, what: str) -> datetime:
     if not isinstance(value, datetime):
-        raise ArgumentError(f"Cron: `{what}` is {shown(value)}, not a datetime. Pass an aware datetime.")
+        raise ArgumentError(f"Cron: `{what}` is {short_repr(value)}, not a datetime. Pass an aware datetime.")
     if value.utcoffset() is None:
         raise ArgumentError(
-            f"Cron: `{what}` is {shown(value)}, which has no time zone. Pass an aware datetime, for example "
+            f"Cron: `{what}` is {short_repr(value)}, which has no time zone. Pass an aware datetime, for example "
             "datetime(…, tzinfo=timezone.utc)."
         )
     try:
         return value.astimezone(UTC)
     except OverflowError:  # the time in UTC would be outside the years 1 to 9999
-        raise ArgumentError(f"Cron: `{what}` is {shown(value)}. Use a time in the years 1 to 9999 in UTC.") from None
+        raise ArgumentError(
+            f"Cron: `{what}` is {short_repr(value)}. Use a time in the years 1 to 9999 in UTC."
+        ) from None

@@ -11,7 +11,7 @@ from rowlock.features.schedules.calls import checked_call
 from rowlock.features.schedules.schedule import Schedule, schedule_of
 from rowlock.model.job import Call, Job
 from rowlock.model.source_location import Site
-from rowlock.model.validation import KEY_BYTES, check_text, shown
+from rowlock.model.validation import KEY_BYTES, check_text, short_repr
 from rowlock.worker.setup.application import AppView
 
 
@@ -36,7 +36,9 @@ class Definition:
 def checked_names(name: str, aliases: object, *, where: str) -> tuple[str, ...]:
     """Return a schedule's name, followed by its earlier names. Raises `DeclarationError`."""
     if not isinstance(aliases, list | tuple):
-        raise DeclarationError(f'{where}: aliases is {shown(aliases)}. Pass a list of names, for example ["old-name"].')
+        raise DeclarationError(
+            f'{where}: aliases is {short_repr(aliases)}. Pass a list of names, for example ["old-name"].'
+        )
     given = cast("Sequence[object]", aliases)
     names = (name, *(check_text(each, what=f"{where}: an alias", high=KEY_BYTES) for each in given))
     if len(set(names)) < len(names):
@@ -49,7 +51,9 @@ class DeclaredSchedules:
 
     def __init__(self, changes: object, jobs: Callable[[], Mapping[str, Job[Any, Any]]]) -> None:
         if changes not in ("refuse", "follow"):
-            raise DeclarationError(f'App: schedule_changes is {shown(changes)}, but it must be "refuse" or "follow".')
+            raise DeclarationError(
+                f'App: schedule_changes is {short_repr(changes)}, but it must be "refuse" or "follow".'
+            )
         self.follow = changes == "follow"
         self.timezone: Callable[[], str] = lambda: "UTC"
         """Returns the time zone of cron expressions that name none."""
@@ -64,11 +68,11 @@ class DeclaredSchedules:
     ) -> None:
         """Validate and add a schedule. See `App.schedule`."""
         name = check_text(name, what="app.schedule: name", high=KEY_BYTES)
-        where = f"schedule {shown(name)} ({site})"
+        where = f"schedule {short_repr(name)} ({site})"
         names = checked_names(name, aliases, where=where)
         for each in names:
             if other := self.get(each):
-                what = "the name" if each == name else f"the alias {shown(each)}"
+                what = "the name" if each == name else f"the alias {short_repr(each)}"
                 raise DeclarationError(f"{where}: {what} is taken by {other.where}. Rename one of them.")
         call = checked_call(given, self._jobs(), where=where)
         if call._call_options.schema is not None:

@@ -26,7 +26,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job, insert_policy
 from rowlock.model.log import log
 from rowlock.model.scheduled_time import with_scheduled_time
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.enqueue import insert_jobs
@@ -191,7 +191,7 @@ class Dispatcher:
                 "at least " if row.id in self._catching_up else "",
                 len(runs),
                 runs[0].isoformat(timespec="seconds"),
-                f", and likewise {counted(len(large) - 1, 'other schedule')}" if len(large) > 1 else "",
+                f", and likewise {pluralize(len(large) - 1, 'other schedule')}" if len(large) > 1 else "",
                 row.job,
             )
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
 from rowlock.model.durations import MILLISECOND, Duration, whole_ms
-from rowlock.model.validation import check_span, counted
+from rowlock.model.validation import check_span, pluralize
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _END = datetime.max.replace(tzinfo=UTC)
@@ -51,7 +51,7 @@ class Every:
         seconds = self.interval.total_seconds()
         for unit, size in _UNITS.items():
             if seconds % size == 0:
-                return f"every {unit if seconds == size else counted(int(seconds // size), unit)}"
+                return f"every {unit if seconds == size else pluralize(int(seconds // size), unit)}"
         return f"every {seconds} seconds"
 
     def _counted_from(self, origin: datetime) -> Every:

@@ -26,11 +26,11 @@ from rowlock.features.schedules.resolver import (
 )
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
-from rowlock.model.durations import about
+from rowlock.model.durations import humanize
 from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.stored_call import StoredCall
-from rowlock.model.validation import counted, did_you_mean
+from rowlock.model.validation import did_you_mean, pluralize
 from rowlock.store import payload_schemas
 from rowlock.store.admin.records import listed, phase_of
 from rowlock.store.connections.database import Database
@@ -338,7 +338,7 @@ def _late(conn: Connection, db: Database, resolver: Resolver, now: datetime) -> 
     """Report the schedules whose next run is overdue by more than `LATE`."""
     if late := sql.overdue(conn, now - LATE, resolver.by_name):
         count, row = late
-        summary = f"{'is' if count == 1 else 'are up to'} {about(now - (row.next_at or now))} late"
+        summary = f"{'is' if count == 1 else 'are up to'} {humanize(now - (row.next_at or now))} late"
         advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
         yield _problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice)
 
@@ -347,7 +347,7 @@ def _ahead(conn: Connection, db: Database, resolver: Resolver, now: datetime) ->
     """Report the schedules that enqueue nothing until the clock has reached their cursor."""
     if ahead := sql.ahead(conn, now, [each.name for each in resolver.declared]):
         count, row = ahead
-        summary = f"{'is' if count == 1 else 'are up to'} {about(row.cursor_at - now)} ahead of the clock"
+        summary = f"{'is' if count == 1 else 'are up to'} {humanize(row.cursor_at - now)} ahead of the clock"
         run_once = db.command_hint("schedules", "run", row.name)
         advice = (
             "Check the database's clock. The schedule continues by itself when the clock has caught up, so that no run "
@@ -380,7 +380,7 @@ def _skipping(
     row = next(row for row in rows if row.last_id == job.id)
     summary = (
         f"{'skips' if len(rows) == 1 else 'skip'} runs: {row.skipped:,} in a row, because job {job.id} from "
-        f"{about(now - job.created_at)} ago is {phase_of(job, now)}"
+        f"{humanize(now - job.created_at)} ago is {phase_of(job, now)}"
     )
     advice = f"Runs will resume when job {job.id} ends. Find out why it hasn't ended, or cancel it."
     found = _problem(db, ProblemKind.SKIPPING_SCHEDULE, row, len(rows), summary, advice)
@@ -401,6 +401,6 @@ def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:
 
 
 def _problem(db: Database, kind: ProblemKind, example: ScheduleRow, count: int, summary: str, advice: str) -> Problem:
-    subject = f"Schedule {example.name!r}" + (f" and {counted(count - 1, 'other')}" if count > 1 else "")
+    subject = f"Schedule {example.name!r}" + (f" and {pluralize(count - 1, 'other')}" if count > 1 else "")
     command = ("schedules", "show", example.name, *db.database_option)
     return Problem(kind, f"{subject} {summary}", advice, command, count=count, job=example.job)

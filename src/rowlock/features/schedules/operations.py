@@ -19,7 +19,7 @@ from rowlock.features.schedules.schedule import ScheduleOptions, When, schedule_
 from rowlock.model.calls import shared_connection
 from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.job import Call, ConfiguredJob, insert_policy
-from rowlock.model.validation import KEY_BYTES, check_int, check_text, did_you_mean, shown
+from rowlock.model.validation import KEY_BYTES, check_int, check_text, did_you_mean, short_repr
 from rowlock.store.admin import audit
 from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.database import Database
@@ -295,7 +295,8 @@ class Schedules:
             used = sorted({job.database for job in self._app.declared_jobs.values()})
             if len(used) > 1:
                 raise ArgumentError(
-                    f"Schedule {shown(name)} could be in database {' or '.join(used)}. Pass the database that you mean."
+                    f"Schedule {short_repr(name)} could be in database {' or '.join(used)}. Pass the database that you "
+                    "mean."
                 )
             if used:
                 return in_current_schema(self._app.databases, used[0]), None
@@ -307,7 +308,7 @@ class Schedules:
         """Check the arguments of `put`. Return the database and the schedule."""
         if self._declared(name):
             raise changes.declared_error(name)
-        where = f"schedule {shown(name)}"
+        where = f"schedule {short_repr(name)}"
         jobs = self._app.declared_jobs
         names = checked_names(name, aliases, where=where)
         declared = declared_schedules(self._app)
@@ -333,7 +334,8 @@ class Schedules:
         by = checked_by(by)
         if own is None:
             raise NotFound(
-                f"The application declares no schedule {shown(name)}. Run `rowlock schedules list` to see the names."
+                f"The application declares no schedule {short_repr(name)}. Run `rowlock schedules list` to see the "
+                "names."
             )
         db = pick(self._app.databases, own.job.database)
         return Write(self._app._binding, db, atomically(db, lambda conn: changes.accept(conn, db, own, by)), detached)
@@ -345,8 +347,8 @@ class Schedules:
         by = checked_by(by)
         if own is not None:
             raise InvalidState(
-                f"Schedule {shown(name)} is still declared by {own.job!r}, so a worker would store it again. Remove "
-                "it from the code first. If you only changed its times, run `rowlock schedules accept`."
+                f"Schedule {short_repr(name)} is still declared by {own.job!r}, so a worker would store it again. "
+                "Remove it from the code first. If you only changed its times, run `rowlock schedules accept`."
             )
         return Write(self._app._binding, db, atomically(db, lambda conn: changes.forget(conn, db, name, by)), detached)
 
@@ -380,7 +382,7 @@ class Schedules:
             resolved = (own.schedule, own.call()) if own else Resolver(self._app, db).resolve(row)
             if isinstance(resolved, sql.Fault):
                 raise InvalidState(
-                    f"Schedule {shown(name)} can't run, because {reason(resolved, row.job)}. You can {ADVICE}."
+                    f"Schedule {short_repr(name)} can't run, because {reason(resolved, row.job)}. You can {ADVICE}."
                 )
             schedule, call = resolved
             # In MySQL's REPEATABLE READ, only the locking read sees a run that is newer than the caller's snapshot.

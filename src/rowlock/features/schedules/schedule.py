@@ -16,7 +16,7 @@ from rowlock.features.schedules.cron import MINUTE, Cron
 from rowlock.features.schedules.every import EPOCH, Every
 from rowlock.model.durations import MILLISECOND, Duration
 from rowlock.model.payload.parameters import Parameters
-from rowlock.model.validation import check_span, shown
+from rowlock.model.validation import check_span, short_repr
 
 CATCH_UP_MAX = timedelta(days=7)
 MAX_TRIGGERS = 100
@@ -137,7 +137,9 @@ def schedule_of(when: Any, options: Mapping[str, Any], *, where: str) -> Schedul
     given = {option: value for option, value in options.items() if value is not None}
     for option, choices in _CHOICES.items():
         if (value := given.get(option, choices[0])) not in choices:
-            raise DeclarationError(f"{where}: `{option}` is {shown(value)}, but must be one of {', '.join(choices)}.")
+            raise DeclarationError(
+                f"{where}: `{option}` is {short_repr(value)}, but must be one of {', '.join(choices)}."
+            )
     items: Sequence[object] = when if issubclass(when.__class__, list | tuple) else [when]
     if not 1 <= len(items) <= MAX_TRIGGERS:
         raise DeclarationError(
@@ -170,7 +172,7 @@ def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None
         return schedule_of(options["schedule"], given, where=job)
     if first := next(iter(given), None):
         raise DeclarationError(
-            f"{job}: `{first}` is {shown(given[first])}, but the job has no schedule. Add one, for example "
+            f"{job}: `{first}` is {short_repr(given[first])}, but the job has no schedule. Add one, for example "
             f'schedule="0 9 * * 1-5", or remove `{first}`.'
         )
     return None
@@ -190,7 +192,7 @@ def _bound(value: object, *, what: str) -> datetime | None:
         return None
     if not isinstance(value, datetime) or value.utcoffset() is None or not EPOCH <= value < _LAST:
         raise DeclarationError(
-            f"{what} is {shown(value)}. Pass a datetime with a time zone, in the years 1970 to 9998."
+            f"{what} is {short_repr(value)}. Pass a datetime with a time zone, in the years 1970 to 9998."
         )
     return EPOCH + (value - EPOCH) // MILLISECOND * MILLISECOND
 
@@ -200,8 +202,8 @@ def _trigger(value: object, where: str) -> Trigger:
         return value
     if not isinstance(value, str | timedelta):
         raise DeclarationError(
-            f'{where}: the schedule is {shown(value)}. Pass a cron expression such as "0 9 * * MON-FRI", an interval '
-            'such as Every("10s"), or a list of these.'
+            f'{where}: the schedule is {short_repr(value)}. Pass a cron expression such as "0 9 * * MON-FRI", an '
+            'interval such as Every("10s"), or a list of these.'
         )
     try:
         return Cron(value) if isinstance(value, str) else Every(value)

@@ -18,7 +18,7 @@ from rowlock.features.schedules.resolver import ADVICE, NAME_TAKEN, NAME_TAKEN_A
 from rowlock.features.schedules.sql import Fault, Position
 from rowlock.model.batched import batched
 from rowlock.model.log import log
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
@@ -222,7 +222,7 @@ class Scheduler(Service):
             log.error(
                 "database %r: suspended %s, because %s. You can %s.",
                 self.db.name,
-                counted(count, "schedule"),
+                pluralize(count, "schedule"),
                 why,
                 ADVICE,
             )
@@ -234,7 +234,7 @@ def _has_passed(interval: timedelta, since: datetime | None, now: datetime) -> b
 
 def _log_skipped(level: int, runs: Mapping[str, int], why: str) -> None:
     if runs:
-        others = f" and {counted(len(runs) - 1, 'other')}" if len(runs) > 1 else ""
+        others = f" and {pluralize(len(runs) - 1, 'other')}" if len(runs) > 1 else ""
         log.log(
-            level, "schedule %r%s: skipped %s, because %s", min(runs), others, counted(sum(runs.values()), "run"), why
+            level, "schedule %r%s: skipped %s, because %s", min(runs), others, pluralize(sum(runs.values()), "run"), why
         )

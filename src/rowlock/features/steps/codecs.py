@@ -16,7 +16,7 @@ from rowlock.model.payload.signature_changes import with_fields
 from rowlock.model.payload.standard_value import STANDARD
 from rowlock.model.signature import is_outcome_type, members_of, names_around, resolve_annotation
 from rowlock.model.steps import Published, Signal
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 
 _UNTYPED = WireType[Any](None, "the result", STANDARD, allows_tags=True)
 
@@ -43,7 +43,7 @@ def _result_codec(returned: Any) -> WireType[Any]:
 def signal_codec(signal: Signal[Any]) -> WireType[Any]:
     """Return the codec for the values of a signal. Raises `ArgumentError` or `DeclarationError`."""
     if not isinstance(signal, Signal):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentError(f'The signal is {shown(signal)}. Pass a Signal, such as Signal[bool]("approval").')
+        raise ArgumentError(f'The signal is {short_repr(signal)}. Pass a Signal, such as Signal[bool]("approval").')
     value_type = _value_type(signal)
     return json_codec() if value_type is type(None) else _codec(value_type, f"signal {signal.name!r}")
 
@@ -71,7 +71,7 @@ def encode_signal(signal: Signal[Any], value: object, max_bytes: int) -> str:
 def published_codec(published: Published[Any]) -> WireType[Any]:
     """Return the codec for a published value. Raises `ArgumentError` or `DeclarationError`."""
     if not isinstance(published, Published):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentError(f'Pass a Published, such as Published[str]("status"), instead of {shown(published)}.')
+        raise ArgumentError(f'Pass a Published, such as Published[str]("status"), instead of {short_repr(published)}.')
     return _codec(_value_type(published), f"published value {published.name!r}")
 
 

@@ -16,11 +16,11 @@ from rowlock.features.steps import outstanding
 from rowlock.features.steps.rows import CALLS, FATAL, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
 from rowlock.features.steps.sql import UNREAD, failures_to_force
 from rowlock.features.steps.waking import signals, waiting_parents
-from rowlock.model.durations import about, in_utc
+from rowlock.model.durations import humanize, in_utc
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import Hold, State
 from rowlock.model.steps import Compensation
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.admin.by_state import IS_WAIT
 from rowlock.store.admin.counts import table_of
@@ -187,7 +187,7 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
         facts["unfinished_steps"] = names
     unread = text(f"SELECT count(*) FROM rowlock_signal s WHERE s.job_id = :id AND {UNREAD}")
     if state not in {State.PENDING, State.RUNNING} and (count := conn.scalar(unread, {"id": id})):
-        clauses.append(f"it has {counted(count, 'unread signal')}")
+        clauses.append(f"it has {pluralize(count, 'unread signal')}")
         facts["unread_signals"] = count
     if saga := outstanding.explain(conn, id, state):
         clauses.append(saga[0])
@@ -248,7 +248,7 @@ def explain_wait(conn: Connection, id: int, now: datetime) -> tuple[str, Mapping
         notes = "".join(f" ({count:,} {state})" for state, count in stuck.items() if count)
         clause = f"it waits in step {step.name!r} for {left:,} of {states.total():,} children{notes}"
         return f"{clause} in batch {step.batch_id}", facts | {"batch": step.batch_id, "unfinished": left}
-    until = f"until {in_utc(step.until)}, in {about(step.until - now)}"
+    until = f"until {in_utc(step.until)}, in {humanize(step.until - now)}"
     if step.kind == StepKind.SLEEP:
         return f"it sleeps in step {step.name!r} {until}", facts
     clause = f"it waits in step {step.name!r} for signal {step.signal_name!r} {until}"
@@ -264,7 +264,7 @@ SELECT count(DISTINCT s.job_id) AS jobs, max(s.job_id) AS newest FROM {signals(d
     if found.jobs:
         yield Problem(
             ProblemKind.UNREAD_SIGNAL,
-            f"{counted(found.jobs, 'job')} ended with unread signals: job {found.newest}",
+            f"{pluralize(found.jobs, 'job')} ended with unread signals: job {found.newest}",
             "Check whether those signals still matter. If a job must read every signal, use continue_as_new instead "
             "of returning.",
             ("jobs", "show", str(found.newest), *db.database_option),
@@ -330,7 +330,7 @@ def _problem(db: SqlContext, first: Any, count: int, what: str, advice: str, com
     job = as_str(first.job)
     return Problem(
         ProblemKind.STUCK_WAIT,
-        f"{counted(count, 'job')} {'waits' if count == 1 else 'wait'} {what}: job {first.id} ({job})",
+        f"{pluralize(count, 'job')} {'waits' if count == 1 else 'wait'} {what}: job {first.id} ({job})",
         advice,
         ("jobs", command[0], str(command[1]), *db.database_option),
         count=count,

@@ -18,7 +18,7 @@ from rowlock.model.job import Call, Job, insert_policy
 from rowlock.model.outcomes import Snooze
 from rowlock.model.steps import POINT, AddCompensation, CancelAfter, DropCompensation, Marker, Patched, PointOfNoReturn
 from rowlock.model.stored_call import StoredCall
-from rowlock.model.validation import check_span, shown
+from rowlock.model.validation import check_span, short_repr
 from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue
 
@@ -81,7 +81,7 @@ class Marking:
         record = self._journal.record
         if not isinstance(cast("object", call), Call):
             raise StepError(
-                f"Compensation {self._name!r} got {shown(call)}. Pass a call, such as refund.prepare(order)."
+                f"Compensation {self._name!r} got {short_repr(call)}. Pass a call, such as refund.prepare(order)."
             )
         try:
             children.check(self._app, self._journal.db, [call])

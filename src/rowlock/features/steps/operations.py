@@ -22,7 +22,7 @@ from rowlock.model.enqueue_options import CallOptions
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.steps import NAME_BYTES, AttemptSteps, Compensation, Published, Signal, Until, declared_signals
-from rowlock.model.validation import check_int, check_text, did_you_mean, shown
+from rowlock.model.validation import check_int, check_text, did_you_mean, short_repr
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.records import MAX_ID
@@ -154,7 +154,7 @@ class Steps:
                 return encode_signal(signal, value, self._app.settings.job.payload_max)
             except CorruptPayload as error:
                 problem = f"has a value that {error.problem}"
-        raise ArgumentError(f"signal {shown(name)} {problem}")
+        raise ArgumentError(f"signal {short_repr(name)} {problem}")
 
     # --- for jobs and attempts --------------------------------------------------------------------------------
 
@@ -221,7 +221,7 @@ class _Reader:
         timeout: Duration,
     ) -> None:
         if until is not None and (not callable(until) or inspect.iscoroutinefunction(until)):
-            raise ArgumentError(f"until is {shown(until)}. Pass a sync function that takes the value.")
+            raise ArgumentError(f"until is {short_repr(until)}. Pass a sync function that takes the value.")
         self._until = until
         self._job = job
         self._codec = published_codec(published)
@@ -241,7 +241,7 @@ class _Reader:
         found = select(_c.job, _c.state, value.scalar_subquery().label("value")).where(_c.id == id)
         row = conn.execute(found).first() if 0 < id <= MAX_ID else None
         if row is None or as_str(row.job) not in job._definition.names:
-            which = f"the id {wanted}" if isinstance(wanted, int) else f"the key {shown(wanted)}"
+            which = f"the id {wanted}" if isinstance(wanted, int) else f"the key {short_repr(wanted)}"
             raise NotFound(f"No job {job.name!r} has {which}. It was deleted, or its enqueue isn't committed yet.")
         return row
 
@@ -327,6 +327,6 @@ def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[in
             f"{job.name!r}. Check the id."
         )
     raise NotFound(
-        f"No job {job.name!r} with the key {shown(receiver)} can take a signal. It has ended or begun to compensate, "
-        "or its enqueue isn't committed yet. Look it up with jobs.list(key=…)."
+        f"No job {job.name!r} with the key {short_repr(receiver)} can take a signal. It has ended or begun to "
+        "compensate, or its enqueue isn't committed yet. Look it up with jobs.list(key=…)."
     )

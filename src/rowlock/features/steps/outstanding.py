@@ -16,7 +16,7 @@ from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation
 from rowlock.model.stored_call import StoredCall
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import cancel_or_request
@@ -96,11 +96,11 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, dict[str, obj
     )
     names = list(conn.scalars(left.order_by(_s.number.desc())))
     facts: dict[str, object] = {"compensation": phase, "outstanding": names}
-    clause = f"it has {counted(len(names), 'outstanding compensation')}"
+    clause = f"it has {pluralize(len(names), 'outstanding compensation')}"
     if state is State.PENDING and phase == Compensation.RUNNING:
-        clause = f"it is compensating, with {counted(len(names), 'compensation')} left"
+        clause = f"it is compensating, with {pluralize(len(names), 'compensation')} left"
     elif state in ACTIVE:
-        clause = f"a cancel would run {counted(len(names), 'compensation')}"
+        clause = f"a cancel would run {pluralize(len(names), 'compensation')}"
     elif state in {State.DEAD, State.BLOCKED} and phase == Compensation.OUTSTANDING:
         clause += ": a replay goes on with its handler, and a cancel compensates"
     elif state is State.DEAD:
@@ -131,7 +131,7 @@ def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     if count:
         yield Problem(
             ProblemKind.OUTSTANDING_COMPENSATION,
-            f"{counted(count, 'dead or blocked saga')} with work half done: job {oldest}",
+            f"{pluralize(count, 'dead or blocked saga')} with work half done: job {oldest}",
             "Fix the cause, then replay. Or inspect the job, to see whether a cancel would compensate it instead.",
             ("jobs", "explain", str(oldest), *db.database_option),
             count=count,
@@ -152,7 +152,7 @@ def unknown_calls(conn: Connection, db: Database, known: KnownVersions) -> list[
     payload_schemas.load(conn, db, [version.fingerprint for version in counts])
     unknown = [version for version in counts if version not in known]
     return [
-        f"This program can't run {counted(counts[version], 'outstanding compensation')} with a call of job "
+        f"This program can't run {pluralize(counts[version], 'outstanding compensation')} with a call of job "
         f"{version.job!r}. Keep its old name in aliases=…, or its old signature in accepts=…"
         for version in sorted(possibly_unserved(conn, db, unknown, own_jobs(known)) if unknown else ())
     ]

@@ -16,7 +16,7 @@ from rowlock.store.connections.operation import Operation
 from rowlock.store.driver import sockets
 from rowlock.worker.attempts.running_job import RunningJob
 from rowlock.worker.monitoring.outage import query_timeouts
-from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.runtime.timeouts import with_timeout
 
 T = TypeVar("T")
 RETRY_S = 0.25
@@ -73,7 +73,7 @@ class Statements:
         timeouts = query_timeouts()
         while True:
             try:
-                return await bounded(self._db, work(), next(timeouts))
+                return await with_timeout(self._db, work(), next(timeouts))
             except (DatabaseUnavailable, DatabaseBusy, DBAPIError) as error:
                 self._before_retry(error)
             await asyncio.sleep(RETRY_S)

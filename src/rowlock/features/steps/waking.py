@@ -22,7 +22,7 @@ from rowlock.features.steps.rows import CHILDREN_ENDED
 from rowlock.model.log import log
 from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
@@ -101,7 +101,7 @@ def _report(conn: Connection, db: SqlContext, unread: Sequence[Any]) -> None:
                 "%s has ended (%s) with %s: %s",
                 f"job {id}" if job is None else job_label(id, as_str(job), db.name),
                 state or "deleted",
-                counted(len(rows), "unread signal"),
+                pluralize(len(rows), "unread signal"),
                 ", ".join(sorted({repr(each.name) for each in rows})),
                 extra={} if job is None else job_fields(id, as_str(job), db.name, None, is_row=False),
             )

@@ -37,7 +37,7 @@ from rowlock.model.payload.fingerprint import (
 )
 from rowlock.model.payload.shape import MARK_DEFAULTS, Outer, Shape, TypeMismatch, wrong_json
 from rowlock.model.signature import is_annotated_as
-from rowlock.model.validation import counted, did_you_mean
+from rowlock.model.validation import did_you_mean, pluralize
 
 Arguments = dict[str, Any]
 
@@ -119,7 +119,7 @@ class Parameters(WireType[Arguments]):
         if len(args) > len(positional):
             if self._var_args is None:
                 raise ArgumentError(
-                    f"it takes {counted(len(positional), 'positional argument')}, but got {len(args)}{self._listed()}"
+                    f"it takes {pluralize(len(positional), 'positional argument')}, but got {len(args)}{self._listed()}"
                 )
             arguments[self._var_args] = list(args[len(positional) :])
         for name, value in kwargs.items():
@@ -286,7 +286,7 @@ class Parameters(WireType[Arguments]):
             if not self._required <= raw.keys():
                 raise TypeMismatch("is missing").under(self._missing(raw))
             if unknown := len(raw.keys() - shapes.keys()):  # names may be sensitive, so only their number is shown
-                raise TypeMismatch(f"the job has no parameter for {counted(unknown, 'stored value')}")
+                raise TypeMismatch(f"the job has no parameter for {pluralize(unknown, 'stored value')}")
             if self._var_kwargs and type(cast("Arguments", raw).get(self._var_kwargs)) is dict:
                 raw = self._with_promoted_keywords(raw, self._var_kwargs)
         arguments: Arguments = {}

@@ -20,7 +20,7 @@ import msgspec
 from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, VarTupleType, type_info
 
 from rowlock.errors import SettingsError
-from rowlock.model.durations import parsed, show, whole_ms
+from rowlock.model.durations import parse_duration, show, whole_ms
 from rowlock.model.introspection import evaluate_field
 from rowlock.model.settings.url import Url
 from rowlock.model.validation import check_text, did_you_mean
@@ -123,7 +123,7 @@ def _read_value(node: Node, hint: Any) -> Any:
     info = _type_info(hint)
     if isinstance(info, IntType) and node.path.endswith("_ms"):
         # A string needs a unit: "60" means seconds elsewhere, but would mean milliseconds here.
-        span = parsed(value) if isinstance(value, str) and value[-1:].isalpha() else value
+        span = parse_duration(value) if isinstance(value, str) and value[-1:].isalpha() else value
         value = whole_ms(span) if isinstance(span, timedelta) else value
     try:
         value = msgspec.convert(value, hint, strict=node.variable is None)

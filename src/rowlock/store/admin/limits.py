@@ -13,7 +13,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import ArgumentError, NotFound, TransactionMisuse
 from rowlock.model.durations import whole_ms
 from rowlock.model.limits import Limit
-from rowlock.model.validation import did_you_mean, shown
+from rowlock.model.validation import did_you_mean, short_repr
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
@@ -107,18 +107,18 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         stored = {row.name: row for row in conn.execute(select(schema.limit))}
         if name not in stored:
             raise NotFound(
-                f"Database {db.name!r} has no limit {shown(name)}{did_you_mean(name, stored)}. Start a worker that "
-                "declares the limit and has a job that uses it."
+                f"Database {db.name!r} has no limit {short_repr(name)}{did_you_mean(name, stored)}. Start a worker "
+                "that declares the limit and has a job that uses it."
             )
         if numbers.get("set_rate") is not None and stored[name].rate is None:
             raise ArgumentError(
-                f"Limit {shown(name)} is declared without a rate, so you can't change its rate. Change its "
+                f"Limit {short_repr(name)} is declared without a rate, so you can't change its rate. Change its "
                 "concurrency instead, or declare it with rate= and every=."
             )
         if from_snapshot and stored[name].rate is not None:
             raise TransactionMisuse(
-                f"Rate limit {shown(name)} can't be changed at this isolation level, which hides newer jobs. Use READ "
-                "COMMITTED, or pass detached=True instead of a connection."
+                f"Rate limit {short_repr(name)} can't be changed at this isolation level, which hides newer jobs. Use "
+                "READ COMMITTED, or pass detached=True instead of a connection."
             )
         conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
         _reopen(conn, db, name)

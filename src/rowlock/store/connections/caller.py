@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 
 from rowlock.errors import ArgumentError, ConnectionTypeError, TransactionMisuse, WrongDatabase
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 from rowlock.model.job import AsyncDriverConnection, DriverConnection
 from rowlock.store.connections import lost_writes
 from rowlock.store.connections import operation as operate
@@ -57,7 +57,7 @@ class Binding:
         self._of_handler = of_handler
         self.note_write = note_write
 
-    @intact
+    @keeps_frozen_errors
     @contextmanager
     def bind(self, connection: object, who: str = "app.bind") -> Generator[None]:
         """Bind a connection for the block. Raises ConnectionTypeError, TransactionMisuse."""

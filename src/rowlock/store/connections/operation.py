@@ -27,12 +27,12 @@ from rowlock.store.connections.lost_writes import rowlock_writing
 from rowlock.store.connections.patience import may_keep_waiting, may_wait_for_lock
 from rowlock.store.driver.interrupts import cancellable, guarding
 from rowlock.store.driver_errors import (
+    address_of,
     inactive_transaction_error,
     is_outage,
     lock_timeout_error,
     not_migrated,
     unavailable,
-    where,
 )
 from rowlock.store.qualify import qualifying
 from rowlock.store.sql_context import begin_writing
@@ -279,13 +279,13 @@ def _explained(db: Database, what: str, caller: Connection | None, *, failed_on:
             raise not_migrated(db) from error
         if dialect.errors.is_conflict(error):
             raise TransactionConflict(
-                f"The database ended your transaction in {where(db)} because of a deadlock or a serialization "
+                f"The database ended your transaction in {address_of(db)} because of a deadlock or a serialization "
                 "failure. Roll back, and run the whole transaction again."
             ) from error
         if dialect.errors.is_failed_transaction(error):
             raise TransactionConflict(
-                f"Your transaction in {where(db)} had already failed, so it accepts no more statements. Roll back, "
-                "and run the whole transaction again."
+                f"Your transaction in {address_of(db)} had already failed, so it accepts no more statements. Roll "
+                "back, and run the whole transaction again."
             ) from error
         if is_own_block(caller) and is_outage(db, error):  # a connection of the application's keeps its own errors
             raise unavailable(db, error) from error
@@ -299,4 +299,4 @@ def _explained(db: Database, what: str, caller: Connection | None, *, failed_on:
     except InvalidRequestError as error:
         if not joined:
             raise
-        raise inactive_transaction_error(error, f"{what} in {where(db)}") from error
+        raise inactive_transaction_error(error, f"{what} in {address_of(db)}") from error

@@ -13,7 +13,7 @@ from rowlock.model.batches import Batch
 from rowlock.model.job import Call
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings, tenant_schemas
-from rowlock.model.validation import did_you_mean, shown
+from rowlock.model.validation import did_you_mean, short_repr
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.targets import Target, is_target
 from rowlock.store.connections.telemetry import attach_telemetry
@@ -104,9 +104,9 @@ def pick(databases: Mapping[str, Database], name: str | None) -> Database:
             return found[0]
         if tenants := [db.tenant for db in databases.values() if db.tenant is not None]:  # too many to list
             similar = did_you_mean(str(name), [*tenants, *databases])
-            raise DeclarationError(f"No database or schema {shown(name)} is configured{similar}. Check the name.")
+            raise DeclarationError(f"No database or schema {short_repr(name)} is configured{similar}. Check the name.")
         there = ", ".join(map(repr, databases)) or "none"
-        raise DeclarationError(f"There is no database named {shown(name)}. Use one of these: {there}.")
+        raise DeclarationError(f"There is no database named {short_repr(name)}. Use one of these: {there}.")
     return databases[name]
 
 
@@ -167,7 +167,7 @@ def _in_schema(databases: Mapping[str, Database], name: str, schema: str) -> Dat
         return db
     listed = [db.tenant for db in databases.values() if db.tenant and db.declared_name == name]
     raise WrongDatabase(
-        f"Database {name!r} has no schema {shown(schema)}{did_you_mean(schema, listed)}. Add it to "
+        f"Database {name!r} has no schema {short_repr(schema)}{did_you_mean(schema, listed)}. Add it to "
         f"database.{name}.schemas in the settings."
     )
 
@@ -230,8 +230,8 @@ def _in_code(default: Target | None, others: Mapping[str, Target] | None) -> dic
         database_name(name, who="App: databases")
         if not is_target(target):
             raise DeclarationError(
-                f"App: the database {name!r} is {shown(target)}. Pass a URL, an Engine or an AsyncEngine, or the pair "
-                "(Engine, AsyncEngine)."
+                f"App: the database {name!r} is {short_repr(target)}. Pass a URL, an Engine or an AsyncEngine, or the "
+                "pair (Engine, AsyncEngine)."
             )
     return targets
 

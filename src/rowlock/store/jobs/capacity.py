@@ -16,7 +16,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
-from rowlock.model.durations import MAX_DELAY, about, whole_ms
+from rowlock.model.durations import MAX_DELAY, humanize, whole_ms
 from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
@@ -144,7 +144,7 @@ class Capacity:
             return f"{numbers.concurrency} can run at once, and {running} {'is' if running == 1 else 'are'} running"
         then = self.opens_at(limit)
         next_one = "" if then is None else f", so the next one can start at {then:%H:%M:%S}Z"
-        window = about(timedelta(milliseconds=numbers.every_ms or 0))
+        window = humanize(timedelta(milliseconds=numbers.every_ms or 0))
         return f"{numbers.rate} can start in {window}, and {self._starts[limit][0]} have started{next_one}"
 
     def take(self, lock: str | None, limit: str | None, number: int = 1) -> None:

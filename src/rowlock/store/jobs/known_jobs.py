@@ -17,7 +17,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.settlement import KNOWN_HOLDS, ErrorCategory, State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
@@ -124,7 +124,7 @@ def left_behind(
 
 
 def _sentence(job: str, count: int, *, own: bool) -> str:
-    records = counted(count, "pending job")
+    records = pluralize(count, "pending job")
     if count >= MAX_COUNTED:
         records = f"at least {records}"
     if own:

@@ -12,7 +12,7 @@ from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import declared_schedules
 from rowlock.features.schedules.resolver import ADVICE
 from rowlock.features.schedules.sql import ACTIVE
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.admin.records import JobRecord
 from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_explanation, visible_record
@@ -76,7 +76,7 @@ def change_schedule(page: PageContext) -> Response:
             # `accept` takes no database. It changes the one that the declaration names.
             declared = declared_schedules(page.views.app).get(name)
             if declared is not None and declared.job.database != page.db.name:
-                raise HTTPException(404, f"Database {page.db.name!r} has no declared schedule {shown(name)}.")
+                raise HTTPException(404, f"Database {page.db.name!r} has no declared schedule {short_repr(name)}.")
             api.accept(name, by=page.by, detached=True)
             message = "now uses its new times"
         case "forget":

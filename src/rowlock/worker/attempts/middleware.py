@@ -12,8 +12,8 @@ from typing import Any
 
 from rowlock.errors import DeclarationError
 from rowlock.model.context import Context, Middleware
-from rowlock.model.intact import Intact
-from rowlock.model.validation import shown
+from rowlock.model.frozen_errors import FrozenErrorGuard
+from rowlock.model.validation import short_repr
 
 
 async def acall(handler: Callable[[], Awaitable[Any]], middleware: Sequence[Middleware], ctx: Context) -> Any:
@@ -23,9 +23,9 @@ async def acall(handler: Callable[[], Awaitable[Any]], middleware: Sequence[Midd
         for each in middleware:
             manager = _manager(each, ctx)
             if isinstance(manager, AbstractAsyncContextManager):
-                await stack.enter_async_context(Intact(manager))
+                await stack.enter_async_context(FrozenErrorGuard(manager))
             else:
-                stack.enter_context(Intact(manager))
+                stack.enter_context(FrozenErrorGuard(manager))
         answer = await handler()
     return answer  # noqa: RET504 - middleware may have suppressed an exception
 
@@ -50,7 +50,7 @@ def call(
             return
         manager = _manager(middleware[index], ctx)
         if isinstance(manager, AbstractContextManager):
-            with Intact(manager):
+            with FrozenErrorGuard(manager):
                 enter(index + 1)
         else:
             _inside_async(manager, partial(enter, index + 1), get_loop())
@@ -68,8 +68,8 @@ def _manager(middleware: Middleware, ctx: Context) -> AbstractContextManager[Any
     manager = middleware(ctx)
     if not isinstance(manager, AbstractContextManager | AbstractAsyncContextManager):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
         raise DeclarationError(
-            f"The middleware {name_of(middleware)} returned {shown(manager)}, not a context manager. Decorate it with "
-            "@contextmanager, and yield where the handler runs."
+            f"The middleware {name_of(middleware)} returned {short_repr(manager)}, not a context manager. Decorate it "
+            "with @contextmanager, and yield where the handler runs."
         )
     return manager
 
@@ -88,7 +88,7 @@ def _inside_async(
 
     async def hold() -> BaseException | None:
         try:
-            async with Intact(manager):
+            async with FrozenErrorGuard(manager):
                 entered.set_result(contextvars.copy_context())
                 if (raised := await asyncio.wrap_future(ended)) is not None:
                     raise raised  # noqa: TRY301 - pass the exception to the manager's `__aexit__`

@@ -17,7 +17,7 @@ from rowlock.store.protocols import LeaseSource
 from rowlock.store.types import Claimed, ClaimTicket, LeaseRef
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
-from rowlock.worker.runtime.timeouts import bounded
+from rowlock.worker.runtime.timeouts import with_timeout
 
 PAUSE_FACTOR = 10
 """A search is followed by a pause that is this many times as long, to spare a slow server."""
@@ -98,7 +98,8 @@ class ClaimsInDoubt:
         while any(each.in_doubt for each in self._claims.values()):
             began = monotonic()
             with suppress(*DATABASE_FAILURES):  # the producer reports an outage
-                await bounded(self._slots.db, self._search(), self._health.timeout_s, Line.URGENT)  # it also renews
+                # It also renews.
+                await with_timeout(self._slots.db, self._search(), self._health.timeout_s, Line.URGENT)
                 self._searched_at = began
             # A claim that reaches the server a lease late holds its records for one more lease.
             horizon = max(self._searched_at, began - longest_s) - longest_s

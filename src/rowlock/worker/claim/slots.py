@@ -23,7 +23,7 @@ from rowlock.model.settlement import (
     success,
 )
 from rowlock.model.stop import StopReason
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.attempts import reports
@@ -166,7 +166,7 @@ class Slots:
             log.error(
                 "queue %r: requeued %s that could not be started (%s)",
                 self.queue,
-                counted(len(attempts) - started, "claimed job"),
+                pluralize(len(attempts) - started, "claimed job"),
                 describe_error(error),
             )
             for attempt in attempts[started:]:

@@ -41,7 +41,7 @@ from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.handler_processes.interrupt import soft_timeout
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.runtime import this_process
-from rowlock.worker.runtime.forks import exit_if_forked, forbid, ignore_signal
+from rowlock.worker.runtime.forks import close_in_forks, exit_if_forked, ignore_signal
 from rowlock.worker.runtime.this_process import memory_mb
 from rowlock.worker.setup.app_reference import AppReference
 from rowlock.worker.setup.application import AppView
@@ -59,7 +59,7 @@ def main(number: int) -> None:
     this_process.flush_each_line()
     # Subprocesses must not inherit the socket, or the worker wouldn't notice this process dying.
     worker.set_inheritable(False)
-    forbid(number)
+    close_in_forks(number)
     # systemd signals every process of a service. The worker decides how long the handler may go on.
     ignore_signal(signal.SIGTERM)
     ignore_signal(signal.SIGINT)

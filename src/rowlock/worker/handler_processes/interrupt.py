@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 from rowlock.errors import SoftTimeout
-from rowlock.model.intact import intact
+from rowlock.model.frozen_errors import keeps_frozen_errors
 
 
-@intact
+@keeps_frozen_errors
 @contextmanager
 def soft_timeout(span: timedelta | None) -> Generator[Callable[[], None]]:
     """Raise `SoftTimeout` in the block after `span`. Yield a function that restarts the time.

@@ -13,7 +13,7 @@ from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess
 from rowlock.worker.monitoring.shortage import shortage_of
-from rowlock.worker.runtime.forks import allow, forbid
+from rowlock.worker.runtime.forks import allow, close_in_forks
 from rowlock.worker.state.resources import WorkerResources
 
 IDLE_S = 300.0
@@ -82,7 +82,7 @@ class ProcessPool:
         if self._guard is None or self._guard.has_ended():
             self._close_guard()
             self._guard = Guard()
-            forbid(self._guard.socket)
+            close_in_forks(self._guard.socket)
         process = HandlerProcess()
         self._all.add(process)
         self._watch()

@@ -33,7 +33,7 @@ from rowlock.worker.handler_processes.messages import (
     fields_of,
 )
 from rowlock.worker.runtime.exit_codes import describe_exit
-from rowlock.worker.runtime.forks import allow, forbid
+from rowlock.worker.runtime.forks import allow, close_in_forks
 from rowlock.worker.runtime.threads import ThreadCall, Threads
 
 START_S = 60.0
@@ -65,7 +65,7 @@ class HandlerProcess:
                 start_new_session=True,
             )
             undo.pop_all()
-        forbid(self._socket.fileno())
+        close_in_forks(self._socket.fileno())
         self._from_process = self._socket.makefile("rb")
         self.memory_mb = 0.0
         """The process's resident memory after its last handler call. It is measured only with `--max-memory`."""

@@ -10,7 +10,7 @@ from time import monotonic
 
 from rowlock.model.log import log
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
 from rowlock.store.driver.round_trip import Spacing
@@ -110,7 +110,7 @@ class Announcer(Service):
                     "database %r: blocked %s with a name or signature that no running program knows (job.unknown_ms "
                     "is %d). Deploy a program that does, then run `rowlock jobs replay --runnable`.",
                     db.name,
-                    counted(len(blocked), "job"),
+                    pluralize(len(blocked), "job"),
                     self._unknown_ms,
                 )
                 self._resources.events.emit_moved(blocked, db.name, self._resources.tally)
@@ -164,7 +164,7 @@ class Announcer(Service):
             log.warning(
                 "database %r: this program can run %s now. Run `rowlock jobs replay --runnable` to requeue such jobs.",
                 self.db.name,
-                counted(count, "blocked job"),
+                pluralize(count, "blocked job"),
             )
 
     def _warn(self, left: Mapping[str, str]) -> None:

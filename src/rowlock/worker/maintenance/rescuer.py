@@ -7,7 +7,7 @@ from functools import partial
 
 from rowlock.model.log import log
 from rowlock.model.settlement import State
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue
@@ -54,7 +54,7 @@ class Rescuer(Service):
         if rescued:
             # The others had no attempts left. Each of them gets a line of its own.
             if requeued := sum(record.state is State.PENDING for record in rescued):
-                log.warning("database %r: requeued %s whose worker is gone", self.db.name, counted(requeued, "job"))
+                log.warning("database %r: requeued %s whose worker is gone", self.db.name, pluralize(requeued, "job"))
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         # The events above are emitted first, so that a failure here can't lose them.
@@ -64,7 +64,7 @@ class Rescuer(Service):
                 "database %r: gave up on %s with no attempts left or with invalid limits. Run `rowlock jobs list "
                 "--state dead` for details.",
                 self.db.name,
-                counted(len(exhausted), "job"),
+                pluralize(len(exhausted), "job"),
             )
             self._emit(exhausted)
         return 0.0 if more or MAX_BATCH in (len(rescued), len(exhausted)) else self._pause_s
@@ -78,7 +78,9 @@ class Rescuer(Service):
         page = await self.query(self.db.arun_if_due(apply_cancels, self._cancelled_up_to))
         self._cancelled_up_to = page.next or 0
         if page.records:
-            log.info("database %r: cancelled %s whose worker is gone", self.db.name, counted(len(page.records), "job"))
+            log.info(
+                "database %r: cancelled %s whose worker is gone", self.db.name, pluralize(len(page.records), "job")
+            )
             self._emit(page.records)
         return page.next is not None
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from rowlock.errors import StartRefused
 from rowlock.model.log import log
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.worker.host import Host
 from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric
@@ -134,7 +134,7 @@ async def _serve(app: AppView, live: _Live, worker: Worker | None, *, burst: boo
             await live.unless_stopped(worker.finish())
     finally:
         if SIGNALS.received and worker is not None and worker.running:
-            what = f"finishing {counted(worker.running, 'job')}, for up to {_grace_s(app):g} s"
+            what = f"finishing {pluralize(worker.running, 'job')}, for up to {_grace_s(app):g} s"
             announce_stop(what, hint=live.supervisor is None)  # only the supervisor counts a second signal
         stopping = [part.stop(_grace_s(app)) for part in (live.http, worker) if part is not None]
         ended = await asyncio.gather(*stopping)

@@ -15,13 +15,13 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.log import log
 from rowlock.model.settings.settings import source_file
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.admin.pause import paused
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.green_threads import patched_by
 from rowlock.store.connections.targets import given_engines
 from rowlock.store.dialects.time_zones import seasons
-from rowlock.store.driver_errors import where
+from rowlock.store.driver_errors import address_of
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify, verify_for_worker
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
@@ -32,7 +32,7 @@ from rowlock.worker.registry import commands_of, served_databases
 from rowlock.worker.runtime import this_process
 from rowlock.worker.runtime.forks import has_fork
 from rowlock.worker.runtime.threads import on_a_thread
-from rowlock.worker.runtime.timeouts import bounded, end_all, no_answer
+from rowlock.worker.runtime.timeouts import end_all, no_answer, with_timeout
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.setup.handler_driver import driver_warning
 from rowlock.worker.setup.lease_length import outlives_lease
@@ -87,7 +87,7 @@ async def prepare(
         if command != worker.command and not idle:
             log.warning(
                 "This worker leaves %s to `%s`. Run that command, too.",
-                counted(count, "job"),
+                pluralize(count, "job"),
                 command or f"{next(iter(app.databases.values())).program} run",
             )
 
@@ -117,32 +117,32 @@ async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) 
 
 async def _prepare_tenant(app: AppView, db: Database, worker: Worker, dead: Collection[str]) -> None:
     try:  # skip schema repair, which is too slow to run for every tenant; `rowlock migrate` does it
-        installation = await bounded(db, db.aread(verify_for_worker), FAIL_FAST_S)
+        installation = await with_timeout(db, db.aread(verify_for_worker), FAIL_FAST_S)
     except NotMigrated:
         installation = await _installation(db, FAIL_FAST_S, automatic=_auto_migrate(app, db.declared_name))
     db.installation = installation
     if dead:
-        await bounded(db, db.arun(free, dead), FAIL_FAST_S)
-    _warn(db, worker, sorted(await bounded(db, db.aread(paused), FAIL_FAST_S)))
+        await with_timeout(db, db.arun(free, dead), FAIL_FAST_S)
+    _warn(db, worker, sorted(await with_timeout(db, db.aread(paused), FAIL_FAST_S)))
 
 
 async def _check_database(app: AppView, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:
     """Run the features' startup checks, and expire the leases of `dead` workers. Return the paused queues."""
     if db.has_connect_listeners:
-        await bounded(db, db.aread(_refuse_other_zone), TRY_S)
-    if refusals := await bounded(db, db.aread(start_refusals, app), TRY_S):
+        await with_timeout(db, db.aread(_refuse_other_zone), TRY_S)
+    if refusals := await with_timeout(db, db.aread(start_refusals, app), TRY_S):
         raise StartRefused("\n".join(refusals))
     for consumer in worker.consumers[db.name]:
         await consumer.prepare()
     if warning := driver_warning(db, worker.jobs[db.name].jobs):
         log.warning("%s", warning)
-    if problem := await bounded(db, multi_primary_problem(app, db), TRY_S):
+    if problem := await with_timeout(db, multi_primary_problem(app, db), TRY_S):
         log.warning("%s. Otherwise claims conflict, and finished jobs can run again.", problem)
-    if server := await bounded(db, db.aread(db.dialect.catalog.savepoint_problem), TRY_S):
+    if server := await with_timeout(db, db.aread(db.dialect.catalog.savepoint_problem), TRY_S):
         log.warning("database %r is %s. Otherwise the nodes can end up with different rows.", db.name, server)
     if dead:
-        await bounded(db, db.arun(free, dead), TRY_S)
-    return await bounded(db, db.aread(paused), TRY_S)
+        await with_timeout(db, db.arun(free, dead), TRY_S)
+    return await with_timeout(db, db.aread(paused), TRY_S)
 
 
 def _refuse_other_zone(conn: Connection, db: Database) -> None:
@@ -176,13 +176,13 @@ def log_plan(app: AppView, worker: Worker) -> None:
         slots |= {queue: size for each in worker.consumers[name] for queue, size in each.slots.items()}
         if db.tenant is not None or not slots:
             continue
-        queues = ", ".join(f"{counted(size, 'slot')} for {queue!r}" for queue, size in slots.items())
+        queues = ", ".join(f"{pluralize(size, 'slot')} for {queue!r}" for queue, size in slots.items())
         files = {job.name: job._definition.site.file for job in worker.jobs[name].jobs if job.queue in served}
         # The application's own jobs come first. Celery alone has nine built-in tasks.
         jobs = [job for _, job in sorted(("site-packages" in file, job) for job, file in files.items())]
         more = f" and {len(jobs) - MAX_NAMED} more" if len(jobs) > MAX_NAMED else ""
-        named = f"; {counted(len(jobs), 'job')}: {', '.join(jobs[:MAX_NAMED])}{more}" if jobs else ""
-        log.info("database %r (%s): %s%s", name, where(db), queues, named)
+        named = f"; {pluralize(len(jobs), 'job')}: {', '.join(jobs[:MAX_NAMED])}{more}" if jobs else ""
+        log.info("database %r (%s): %s%s", name, address_of(db), queues, named)
 
 
 def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
@@ -196,14 +196,14 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
             "write transaction that outlasts the lease makes such a job run again. Set a longer lease, or remove "
             "lease=.",
             db.name,
-            counted(len(short), "job"),
+            pluralize(len(short), "job"),
             ", ".join(map(repr, short[:MAX_NAMED])),
         )
     if paused_queues:  # a forgotten pause makes the worker look broken
         log.warning(
             "database %r has %s (%s). Jobs there won't start until you run `rowlock queues resume`.",
             db.name,
-            counted(len(paused_queues), "paused queue"),
+            pluralize(len(paused_queues), "paused queue"),
             ", ".join(map(repr, paused_queues[:MAX_NAMED])),
         )
 
@@ -236,7 +236,7 @@ async def _check_engines_match(db: Database, installation: str) -> None:
     """Check that the sync and the async engine lead to the same tables, if the application gave both."""
     if len(given_engines(db.target)) < 2:
         return
-    other = await bounded(db, on_a_thread(lambda: db.run(verify)), TRY_S)
+    other = await with_timeout(db, on_a_thread(lambda: db.run(verify)), TRY_S)
     if other != installation:
         raise StartRefused(
             f"The sync and the async engine of database {db.name!r} lead to different tables (installations {other} "
@@ -320,7 +320,7 @@ async def _retry_while_unavailable(db: Database, step: Callable[[], Awaitable[T]
             # A table can be locked for maintenance. Galera also gives these errors while it loses its quorum.
             if not (wait and db.dialect.errors.is_transient(error)):
                 raise
-            problem = f"database {db.name!r} ({where(db)}) answered with a lock timeout or a conflict"
+            problem = f"database {db.name!r} ({address_of(db)}) answered with a lock timeout or a conflict"
         if not logged:
             logged = True
             log.warning("the worker is waiting until the database is available: %s", problem)
@@ -333,7 +333,7 @@ async def _reach(db: Database, seconds: float) -> None:
     The time is counted in ticks of the event loop. So it doesn't run while this process imports a driver, or gets no
     CPU, which isn't the database's fault.
     """
-    answer = asyncio.ensure_future(bounded(db, db.aread(_ping), TRY_S))
+    answer = asyncio.ensure_future(with_timeout(db, db.aread(_ping), TRY_S))
     try:
         for _ in range(round(seconds / TICK_S)):
             await asyncio.wait({answer}, timeout=TICK_S)
@@ -357,8 +357,8 @@ async def _installation(db: Database, seconds: float, *, automatic: bool, idle: 
         await _reach(db, seconds)
     if automatic:
         with suppress(NotMigrated):
-            return await bounded(db, db.aread(verify_for_worker, thorough=True), TRY_S)
+            return await with_timeout(db, db.aread(verify_for_worker, thorough=True), TRY_S)
         if made := await db.arun(migrate):
             log.info("database %r: %s Rowlock's tables", db.name, "created" if "rowlock_job" in made else "upgraded")
     # A process that only enqueues needs no rights for the other tables, and MySQL then hides them.
-    return await bounded(db, db.aread(verify if idle else verify_for_worker), TRY_S)
+    return await with_timeout(db, db.aread(verify if idle else verify_for_worker), TRY_S)

@@ -23,7 +23,7 @@ def has_fork() -> bool:
     return hasattr(os, "fork")
 
 
-def forbid(number: int) -> None:
+def close_in_forks(number: int) -> None:
     """Close this socket or locked file in forks. A fork that holds it open would hide this process's death."""
     _register()
     _sockets.add(number)

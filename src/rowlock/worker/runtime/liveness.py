@@ -40,7 +40,7 @@ def hold() -> None:
                 return
             os.write(descriptor, _LOCKED)
             undo.pop_all()
-        forks.forbid(descriptor)
+        forks.close_in_forks(descriptor)
         atexit.register(_remove, path, os.getpid())
         for other in path.parent.iterdir():
             if time.time() - other.stat().st_mtime > STALE_S:

@@ -16,7 +16,7 @@ T = TypeVar("T")
 RETRY_S = 0.5
 
 
-async def bounded(db: Database, statement: Awaitable[T], seconds: float, line: Line | None = None) -> T:
+async def with_timeout(db: Database, statement: Awaitable[T], seconds: float, line: Line | None = None) -> T:
     """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable.
 
     With a `line`, it uses the worker's connections.

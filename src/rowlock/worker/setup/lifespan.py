@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from rowlock.errors import DeclarationError
 from rowlock.model.introspection import inspect_signature
 from rowlock.model.log import log
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.runtime.timeouts import end_all
 
@@ -30,8 +30,8 @@ def opener(given: Opener | None) -> Opener:
         fits = False
     if not fits:
         raise DeclarationError(
-            f"App can't use lifespan={shown(given)}. Pass a function without arguments that returns an async context "
-            "manager, such as one decorated with @asynccontextmanager."
+            f"App can't use lifespan={short_repr(given)}. Pass a function without arguments that returns an async "
+            "context manager, such as one decorated with @asynccontextmanager."
         )
     return given
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rowlock.store.connections.database import Database
-from rowlock.store.driver_errors import where
+from rowlock.store.driver_errors import address_of
 from rowlock.worker.setup.application import AppView
 
 
@@ -14,6 +14,6 @@ async def multi_primary_problem(app: AppView, db: Database) -> str | None:
         return None
     cluster = await db.aread(db.dialect.catalog.multi_primary_cluster)
     return cluster and (
-        f"database {db.name!r} ({where(db)}) is {cluster}, where a lock on one server doesn't stop workers on the "
+        f"database {db.name!r} ({address_of(db)}) is {cluster}, where a lock on one server doesn't stop workers on the "
         f'others. Point all programs at one server, then set database.{db.name}.writers = "one"'
     )

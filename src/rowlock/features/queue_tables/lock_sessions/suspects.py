@@ -15,7 +15,7 @@ from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_
 from rowlock.model.log import log
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.suspects import Admit, suspicion
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.store.protocols import Skip
 from rowlock.store.types import Claimed, MovedJob
 from rowlock.worker.claim.slots import Slots
@@ -124,7 +124,7 @@ class Suspects:
             "queue %r: gave up on %s, because every attempt ended in a crash or a lost connection. Check whether the "
             "handler runs out of memory.",
             self._slots.queue,
-            counted(len(records), "row"),
+            pluralize(len(records), "row"),
         )
         exhausted = [
             MovedJob(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from rowlock.errors import DeclarationError
 from rowlock.model.durations import Duration
 from rowlock.model.job_options import LEASE_MAX, LEASE_MIN
-from rowlock.model.validation import check_span, check_text, shown
+from rowlock.model.validation import check_span, check_text, short_repr
 
 TEMPLATE_BYTES = 1024
 DEFAULT_LEASE = timedelta(seconds=30)
@@ -87,7 +87,7 @@ Form: TypeAlias = RowLock | Lease | AdvisoryLock
 def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Split the template into its literal strings and the column names between them."""
     text = check_text(template, what="AdvisoryLock: the template", high=TEMPLATE_BYTES)
-    what = f"AdvisoryLock: the template {shown(text)}"
+    what = f"AdvisoryLock: the template {short_repr(text)}"
     try:
         pieces = list(Formatter().parse(text))
     except ValueError:

@@ -13,7 +13,7 @@ from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.values import value_of
 from rowlock.model.columns import table_of
-from rowlock.model.validation import NAME_BYTES, check_text, shown
+from rowlock.model.validation import NAME_BYTES, check_text, short_repr
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -36,8 +36,8 @@ def read_dead_letter(given: object, table: QueueTable, group: object | None, *, 
         dead = value_of(given, table._definition.roles["group"], what=what)
         if dead == group:
             raise DeclarationError(
-                f"{what} is {shown(given)}, the subscription's own group, so it would consume its dead letters again. "
-                "Use another group."
+                f"{what} is {short_repr(given)}, the subscription's own group, so it would consume its dead letters "
+                "again. Use another group."
             )
         return DeadLetter(group=dead)
     if isinstance(given, str):

@@ -14,7 +14,7 @@ from rowlock.features.queue_tables.model.values import ColumnValue, value_of
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import Duration
 from rowlock.model.introspection import annotations_of
-from rowlock.model.validation import Options, shown
+from rowlock.model.validation import Options, short_repr
 
 POLL_MAX = timedelta(seconds=60)
 WORKERS_MAX = 256
@@ -68,8 +68,8 @@ def read_group(options: Options, table: QueueTable) -> object | None:
         return None
     if "group" not in table._definition.roles:
         raise DeclarationError(
-            f"{options.where}: group is {shown(value)}, but the table has no group column. Set one in its QueueTable, "
-            'for example group="kind", or remove the option.'
+            f"{options.where}: group is {short_repr(value)}, but the table has no group column. Set one in its "
+            'QueueTable, for example group="kind", or remove the option.'
         )
     return value_of(value, table._definition.roles["group"], what=f"{options.where}: group")
 
@@ -112,7 +112,7 @@ def read_on_decode_error(options: Options, dead: DeadLetter | None) -> OnDecodeE
         return "retry" if dead is None else "dead_letter"
     if value not in get_args(OnDecodeError):
         raise DeclarationError(
-            f'{options.where}: on_decode_error is {shown(value)}, but it must be "dead_letter" or "retry".'
+            f'{options.where}: on_decode_error is {short_repr(value)}, but it must be "dead_letter" or "retry".'
         )
     if value == "dead_letter" and dead is None:
         raise DeclarationError(

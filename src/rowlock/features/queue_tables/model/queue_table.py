@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.model.roles import TIME_ROLES, check_lease_co
 from rowlock.features.queue_tables.model.status import StatusValues, StatusWords, read_status
 from rowlock.model.columns import column_of, table_of
 from rowlock.model.source_location import Site, caller, site_of
-from rowlock.model.validation import check_int, shown
+from rowlock.model.validation import check_int, short_repr
 
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.model.roles import ColumnName
@@ -118,7 +118,8 @@ class QueueTable:
             )
         if claim is not None and not isinstance(claim, Form):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
             raise DeclarationError(
-                f'{what}: claim is {shown(claim)}. Use RowLock(), Lease(…) or AdvisoryLock("accounts-{{account}}").'
+                f"{what}: claim is {short_repr(claim)}. Use RowLock(), Lease(…) or "
+                f'AdvisoryLock("accounts-{{account}}").'
             )
         self.claim: Form = RowLock() if claim is None else claim
         """The claim strategy."""

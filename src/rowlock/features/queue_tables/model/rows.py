@@ -14,7 +14,7 @@ from rowlock.model.payload.codec import WireType, bytes_of, wire_type
 from rowlock.model.payload.model_id import is_mapped
 from rowlock.model.payload.shape import TypeMismatch
 from rowlock.model.signature import name_of, plain_type
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 
 
 class Codec(NamedTuple):
@@ -100,7 +100,9 @@ def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
     def write(value: object) -> str | bytes:
         if isinstance(value, wanted):
             return value
-        raise EncodeError(f"The payload is {shown(value)}, but the handler takes {wanted.__name__}. Convert it first.")
+        raise EncodeError(
+            f"The payload is {short_repr(value)}, but the handler takes {wanted.__name__}. Convert it first."
+        )
 
     return Codec(read, write)
 

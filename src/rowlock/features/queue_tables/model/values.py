@@ -11,7 +11,7 @@ from sqlalchemy import Column
 from sqlalchemy.types import TypeDecorator
 
 from rowlock.errors import DeclarationError
-from rowlock.model.validation import NAME_BYTES, check_text, shown
+from rowlock.model.validation import NAME_BYTES, check_text, short_repr
 
 ColumnValue: TypeAlias = str | int | UUID | Enum
 """A value of the column that plays the role `group` or `status`."""
@@ -33,15 +33,15 @@ def value_of(value: object, column: Column[Any], *, what: str) -> object:
             if value in (member, text):
                 return member
         raise DeclarationError(
-            f"{what} is {shown(value)}, which isn't a value of column {column.name!r}. Use one of "
+            f"{what} is {short_repr(value)}, which isn't a value of column {column.name!r}. Use one of "
             f"{', '.join(texts.values())}."
         )
     plain: object = value.value if isinstance(value, Enum) else value
     wanted = kind.python_type
     if wanted in (str, int, UUID) and (not isinstance(plain, wanted) or isinstance(plain, bool)):
         raise DeclarationError(
-            f"{what} is {shown(value)}, but column {column.name!r} has values of type {wanted.__name__}. Use a value "
-            "of that type."
+            f"{what} is {short_repr(value)}, but column {column.name!r} has values of type {wanted.__name__}. Use a "
+            "value of that type."
         )
     return plain
 

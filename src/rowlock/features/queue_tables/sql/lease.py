@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import guarded, lock_rows
-from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
+from rowlock.features.queue_tables.sql.row_errors import claimed, ended, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import rounded_up
@@ -73,7 +73,7 @@ class LeasedRows:
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Lock and lease up to `limit` due rows, and remember how to recognize their leases later."""
         # In a FIFO table, `lock_rows` may also lock groups. `guarded` frees the locks that outlast the transaction.
-        with guarded(conn, db) as guards, unit(conn, db):
+        with guarded(conn, db) as guards, transaction_or_savepoint(conn, db):
             leased_at = monotonic()
             locked = lock_rows(conn, db, self.queue, limit, skip, guards)
             rows = self._limit_suspects(locked, skip.suspects)

@@ -32,7 +32,7 @@ def is_refusal(db: SqlContext, error: DBAPIError) -> bool:
 
 
 @contextmanager
-def unit(conn: Connection, db: SqlContext) -> Generator[None]:
+def transaction_or_savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
     """Run the block in a transaction, or in a savepoint if a transaction is already open."""
     if not db.in_transaction(conn):
         with db.transaction(conn):
@@ -63,7 +63,7 @@ def ended(
     if conn.info.get(JOINED) == WHOLE:  # the settlements must commit atomically with the handler's writes
         return write(settlements), set()
     try:
-        with unit(conn, db):
+        with transaction_or_savepoint(conn, db):
             return write(settlements), set()
     except DBAPIError as error:
         if not is_refusal(db, error):
@@ -73,7 +73,7 @@ def ended(
     for settlement in settlements:
         for to_write in (settlement, retry_later(settlement)):
             try:
-                with unit(conn, db):
+                with transaction_or_savepoint(conn, db):
                     done |= write([to_write])
                 break
             except DBAPIError as error:
@@ -111,7 +111,7 @@ def one_by_one(
     Try all rows together first. If that is rejected, retry them one by one.
     """
     try:
-        with unit(conn, db):
+        with transaction_or_savepoint(conn, db):
             do(rows)
         return list(rows)
     except DBAPIError as error:

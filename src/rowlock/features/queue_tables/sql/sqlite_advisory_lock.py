@@ -14,7 +14,7 @@ from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
 from rowlock.features.queue_tables.sql import candidates, settle, start_log
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.local_keys import TableKeys
-from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
+from rowlock.features.queue_tables.sql.row_errors import claimed, ended, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
@@ -46,7 +46,7 @@ class ProcessLockedRows:
         return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
-        with unit(conn, db):
+        with transaction_or_savepoint(conn, db):
             rows = candidates.lock_due(conn, db, self.queue, limit, skip, admits=partial(self._admit, set()))
             rows, suspects = self._limit_suspects(conn, db, rows, skip)
             changes = settle.claim_changes(self.queue)

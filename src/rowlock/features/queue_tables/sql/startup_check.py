@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
 from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.features.queue_tables.sql import candidates, settle
-from rowlock.features.queue_tables.sql.row_errors import is_refusal, unit
+from rowlock.features.queue_tables.sql.row_errors import is_refusal, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.store.driver_errors import is_outage, unavailable
 from rowlock.store.sql_context import SqlContext
@@ -117,7 +117,7 @@ class _RollBackTrial(Exception):  # noqa: N818 - raised only to roll back the tr
 
 
 def _try(conn: Connection, db: SqlContext, act: Callable[[], object]) -> None:
-    with suppress(_RollBackTrial), unit(conn, db):
+    with suppress(_RollBackTrial), transaction_or_savepoint(conn, db):
         act()
         raise _RollBackTrial
 

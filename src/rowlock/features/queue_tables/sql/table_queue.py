@@ -27,7 +27,7 @@ from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
 from rowlock.model.columns import underlying_type
 from rowlock.model.suspects import Suspicion
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store import schema
 from rowlock.store.dialects.time_columns import is_native
 from rowlock.store.protocols import Skip, Values
@@ -320,7 +320,7 @@ class TableQueue:
     def skip_unreadable_id(self, stored: Any) -> None:
         """Leave out the row with this `stored_id` from now on, and log that once."""
         self.unreadable_ids |= {stored}  # a new set, because other threads may be reading it
-        log_unreadable(self._db, f"{self.table.name} with id {shown(stored)}", "its id")
+        log_unreadable(self._db, f"{self.table.name} with id {short_repr(stored)}", "its id")
 
     def without_refused(self, skip: Skip) -> Skip:
         """Return `skip` plus the currently delayed rows, including those that the table just rejected."""

@@ -13,7 +13,7 @@ from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read, read_ids
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.batched import batched
-from rowlock.model.validation import shown
+from rowlock.model.validation import short_repr
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.store.sql_context import SqlContext, savepoint
 
@@ -25,10 +25,10 @@ def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlCo
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
             ids = read_ids(conn, queue, sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows))
-            found += sorted(map(shown, queue.unreadable_ids))
+            found += sorted(map(short_repr, queue.unreadable_ids))
             for page in batched(ids, MAX_CHECKED):
                 rows = read(conn, queue, sa.select(*queue.columns).where(by_ids(db, queue, page)).order_by(queue.id))
-                found += [shown(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
+                found += [short_repr(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
     except DBAPIError as error:  # the diagnosis reports a table that can't be read
         if error.connection_invalidated:
             raise

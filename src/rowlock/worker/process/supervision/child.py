@@ -14,9 +14,9 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, NamedTuple
 
 from rowlock.model.log import log
-from rowlock.model.validation import counted
+from rowlock.model.validation import pluralize
 from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, exit_now
-from rowlock.worker.runtime.forks import forbid
+from rowlock.worker.runtime.forks import close_in_forks
 from rowlock.worker.runtime.this_process import memory_mb
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class Supervised:
         self.max_memory_mb = config.max_memory_mb
         self._socket = socket.socket(fileno=config.socket)
         self._socket.set_inheritable(False)
-        forbid(config.socket)
+        close_in_forks(config.socket)
         self.dead = config.dead
         self._may_request_replacement = False
         self._reporter: Reporter | None = None
@@ -152,7 +152,7 @@ class Supervised:
         max_jobs = self._config.max_jobs
         max_mb = self.max_memory_mb
         if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
-            return f"it has started {counted(jobs, 'job')} (--max-jobs {max_jobs})"
+            return f"it has started {pluralize(jobs, 'job')} (--max-jobs {max_jobs})"
         if self._started_too_large and not self._jobs():  # a replacement process would exceed the memory limit too
             return None
         if max_mb is not None and (used := memory_mb()) >= max_mb:

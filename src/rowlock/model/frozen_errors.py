@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class Intact:
+class FrozenErrorGuard:
     """A sync or async context manager around another one. It lets the block's own exception go on."""
 
     def __init__(self, manager: Any) -> None:
@@ -44,12 +44,12 @@ class Intact:
                 raise
 
 
-def intact(function: F) -> F:
+def keeps_frozen_errors(function: F) -> F:
     """Decorate a function that returns a context manager for a user's block. Inner managers then need nothing."""
 
     @wraps(function)
-    def wrapped(*args: Any, **kwargs: Any) -> Intact:
-        return Intact(function(*args, **kwargs))
+    def wrapped(*args: Any, **kwargs: Any) -> FrozenErrorGuard:
+        return FrozenErrorGuard(function(*args, **kwargs))
 
     return cast("F", wrapped)
 
