@@ -40,7 +40,7 @@ from rowlock.model.attachments import Attachment
 from rowlock.model.limits import fill, read_limit
 from rowlock.model.progress import checked_progress
 from rowlock.model.settlement import ErrorCategory, Returned, Settlement, State
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import attachments, failed_attempts, history, schema, workers
 from rowlock.store.admin import limits
 from rowlock.store.admin.failures import failures
@@ -425,7 +425,7 @@ def test_capacity_belongs_to_a_lock_or_to_a_limit_and_its_value(table: JobTable)
     # contract: F1, F2, F3
     def starts(**columns: str) -> bool:
         first, _ = table.add(2, wait_key=LIMITED, **columns)
-        return first in [each.id for each in table.db.run(limited.claim, table.source(), 9, Admit.ALL)]
+        return first in [each.id for each in table.db.run(limited.claim, table.source(), 9, SuspectPolicy.ALL)]
 
     table.db.run(limits.declare, [read_limit(name, 1, None, None, "{n}") for name in ("a", "aa")])
     table.db.run(limits.declare, [read_limit(name, None, 1, "1h", "{n}") for name in ("r", "rr")])
@@ -436,7 +436,7 @@ def test_capacity_belongs_to_a_lock_or_to_a_limit_and_its_value(table: JobTable)
     assert {each.name: each.running for each in table.db.run(limits.list_)} == {"a": 3, "aa": 1, "r": 2, "rr": 1}
 
     table.db.run(limits.declare, [read_limit("r", None, 1, "2h", "{n}")])  # another length starts another window
-    started = table.db.run(limited.claim, table.source(), 9, Admit.ALL)
+    started = table.db.run(limited.claim, table.source(), 9, SuspectPolicy.ALL)
     assert sorted(table.row(each.id).limit_name for each in started) == ["r:1", "r:2"]
 
 

@@ -14,7 +14,7 @@ from chaos.aims import cut_statements
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.model.settlement import success
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.driver import direct
 from rowlock.store.jobs.claim import peek, settle_and_claim
@@ -72,7 +72,7 @@ async def test_the_frequent_statements_skip_sqlalchemys_execution(
     executed.clear()
     assert ping.enqueue().created
     assert (await db.aread(peek, source)).due
-    claimed, settled = await db.arun(settle_and_claim, source, 2, Admit.ALL, [success(*first[:2])])
+    claimed, settled = await db.arun(settle_and_claim, source, 2, SuspectPolicy.ALL, [success(*first[:2])])
     assert ([record.id for record in claimed], settled) == (pending, {first.id})
     assert await db.arun(settle, [success(*second[:2])]) == ["settled"]
     assert db.run(renew, [third]).renewed == {third.id}
@@ -161,17 +161,17 @@ async def test_a_claim_takes_two_round_trips(
         return proxy.requests - before, result
 
     async with opened(target, clock=table.db.clock) as db:
-        await db.arun(settle_and_claim, source, 4, Admit.ONE, [])  # connects, and stores the version set
+        await db.arun(settle_and_claim, source, 4, SuspectPolicy.ONE, [])  # connects, and stores the version set
         table.add(1)
         assert (await round_trips(peek))[0] == 1
-        trips, (claimed, _) = await round_trips(settle_and_claim, 4, Admit.ONE, [])
+        trips, (claimed, _) = await round_trips(settle_and_claim, 4, SuspectPolicy.ONE, [])
         assert (trips, len(claimed)) == (2, 1)
 
         table.add(1, key="a key")
         table.add(17)
         for expected in (4, 4, 4, 4, 2, 0):
             successes = [success(record.id, record.token) for record in claimed]
-            trips, (claimed, settled) = await round_trips(settle_and_claim, 4, Admit.ONE, successes)
+            trips, (claimed, settled) = await round_trips(settle_and_claim, 4, SuspectPolicy.ONE, successes)
             assert (trips, len(claimed), settled) == (2, expected, {each.id for each in successes})
     assert table.states() == ["succeeded"] * 19
 
@@ -191,7 +191,7 @@ async def test_a_listener_sees_a_script_and_a_failure_undoes_it(table: JobTable)
     with statements(db.async_engine().sync_engine) as sent:
         with pytest.raises(sa.exc.DBAPIError, match="no_such_column"):
             await db.arun(fail_halfway)
-        claimed, _ = await db.arun(settle_and_claim, table.source(), 1, Admit.ONE, [])
+        claimed, _ = await db.arun(settle_and_claim, table.source(), 1, SuspectPolicy.ONE, [])
     await db.aclose()
     assert [(record.id, record.priority) for record in claimed] == [(id_, 100)]
     assert sent[-1].startswith("UPDATE")
@@ -218,7 +218,7 @@ async def test_a_claim_works_where_several_statements_are_refused(table: JobTabl
     with closing(engine.raw_connection()) as raw, pytest.raises(Exception, match=r"(?i)syntax"):
         raw.cursor().execute("DO 1; DO 2")
     async with opened(engine, clock=table.db.clock) as db:
-        claimed, settled = await db.arun(settle_and_claim, table.source(), 2, Admit.ONE, [success(*held[:2])])
+        claimed, settled = await db.arun(settle_and_claim, table.source(), 2, SuspectPolicy.ONE, [success(*held[:2])])
     assert ([record.id for record in claimed], settled) == (pending, {held.id})
     assert table.states() == ["succeeded", "running", "running"]
 

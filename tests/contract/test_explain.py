@@ -12,7 +12,7 @@ import pytest
 from rowlock import JobGroup
 from rowlock.errors import NotFound
 from rowlock.store.admin.explain import explain
-from rowlock.store.admin.runnable import Known
+from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import JobVersion
 from rowlock.types import Explanation, Reason
@@ -21,7 +21,7 @@ from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
 
 PAIR = JobVersion("a", FINGERPRINT)
-PROGRAM = {PAIR: Known(("a",), None)}
+PROGRAM = {PAIR: KnownJob(("a",), None)}
 
 
 @pytest.fixture

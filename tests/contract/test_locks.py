@@ -17,7 +17,7 @@ import sqlalchemy as sa
 from rowlock import App, JobGroup, Retry
 from rowlock.errors import ArgumentError, DatabaseUnavailable, DeclarationError
 from rowlock.model.settlement import State
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.store.connections.database import Database as Store
@@ -58,7 +58,7 @@ def table(migrated_database: Database) -> Iterator[JobTable]:
 
 def take(table: JobTable, limit: int = 1) -> list[int]:
     """Claim records with locks, as one more worker would; return their ids."""
-    return [record.id for record in table.another().run(limited.claim, table.source(), limit, Admit.ALL)]
+    return [record.id for record in table.another().run(limited.claim, table.source(), limit, SuspectPolicy.ALL)]
 
 
 def with_locks(table: JobTable, *locks: str, **columns: Any) -> list[int]:

@@ -51,7 +51,7 @@ from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.admin.run_now import RunNow
-from rowlock.store.admin.runnable import Known, ReplayRunnable
+from rowlock.store.admin.runnable import KnownJob, ReplayRunnable
 from rowlock.store.admin.update import Update
 from rowlock.store.connections import operation
 from rowlock.store.connections.database import Database as Store
@@ -71,7 +71,7 @@ from support.races import Blocker
 pytestmark = pytest.mark.sql("postgresql")
 
 LEASES = {"a": 1_000, "b": 2_500}
-PROGRAM = {JobVersion(job, FINGERPRINT): Known((job,), None) for job in LEASES}
+PROGRAM = {JobVersion(job, FINGERPRINT): KnownJob((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)
 COLUMNS = (
     *("id", "job", "key", "priority", "run_at", "max_attempts", "state", "attempt", "handed_back", "lease_expires_at"),

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from rowlock import App, Context, Dead, JobGroup, Retry, Snooze
 from rowlock.errors import ArgumentError, DeclarationError, StepError
 from rowlock.features.order import sql as order_sql
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.admin import in_turn
 from rowlock.store.jobs import limited
@@ -92,7 +92,7 @@ def add(table: JobTable, number: int = 1, lock: str = "a", **columns: Any) -> li
 
 def take(table: JobTable, limit: int = 5) -> list[int]:
     """Claim as a worker does, but without its background services."""
-    return [record.id for record in table.db.run(limited.claim, table.source(), limit, Admit.ALL)]
+    return [record.id for record in table.db.run(limited.claim, table.source(), limit, SuspectPolicy.ALL)]
 
 
 # --- the order ----------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from rowlock import App
 from rowlock.store.admin.explain import explain
-from rowlock.store.admin.runnable import Known
+from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import free
 from rowlock.store.types import JobVersion
@@ -86,7 +86,7 @@ def test_idle_workers_that_skip_a_job_are_reported_as_not_knowing_it(
         [id_] = table.add(run_at=table.now())
 
         def why() -> Reason:
-            return table.db.run(explain, id_, {pair: Known(("a",), None)}, 3_600_000).reason
+            return table.db.run(explain, id_, {pair: KnownJob(("a",), None)}, 3_600_000).reason
 
         assert why() is Reason.DUE
         table.clock.move(seconds=6)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases
@@ -65,7 +65,7 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         [first] = jobs.add(queue=queue, job=names[-1])
         row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
         ids = jobs.add_rows([row | {"job": names[n % len(names)]} for n in range(400)])
-        claim = cost(jobs, source.claim, 4, Skip(suspects=Admit.ONE))
+        claim = cost(jobs, source.claim, 4, Skip(suspects=SuspectPolicy.ONE))
         assert [record.id for record in claim[0].answer] == [first, *ids[:3]]
         costs.append((idle, claim))
     for (with_one, size_with_one), (with_all, size_with_all) in zip(*costs, strict=True):

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import leases, limited
 from rowlock.store.lease_clock import monotonic
@@ -38,14 +38,14 @@ def test_claims_under_a_limit_are_serialized(jobs: JobTable, database: Database)
 
     def slowly(conn: Connection, db: Store) -> list[Claimed]:
         with db.limit_lock(conn):
-            claimed = limited.claim(conn, db, jobs.source(), 1, Admit.ALL)
+            claimed = limited.claim(conn, db, jobs.source(), 1, SuspectPolicy.ALL)
             has_judged.set()
             assert may_commit.wait(BOUND)
         return claimed
 
     early = in_background(lambda: jobs.another().run(slowly))
     assert has_judged.wait(BOUND)
-    late = in_background(lambda: jobs.another().run(limited.claim, jobs.source(), 5, Admit.ALL))
+    late = in_background(lambda: jobs.another().run(limited.claim, jobs.source(), 5, SuspectPolicy.ALL))
     wait_for_waiters(database)
     may_commit.set()
     assert [record.id for record in early.result(BOUND)] == [first]

@@ -23,7 +23,7 @@ from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.store.connections.database import Database
 from rowlock.store.types import Clock
 from rowlock.worker.monitoring.events import Events
-from rowlock.worker.monitoring.health import Beat
+from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 
 BEGIN = datetime(2027, 3, 1, 12, tzinfo=UTC)
@@ -43,7 +43,7 @@ def scheduled() -> App:
 def scheduler(db: Database, app: App) -> Scheduler:
     """Return a scheduler without a worker."""
     events = Events(app._hooks)
-    health = ServiceHealth(Outage(db, events), Beat("scheduler"))
+    health = ServiceHealth(Outage(db, events), LoopHeartbeat("scheduler"))
     context: Any = SimpleNamespace(
         app=app,
         db=db,

@@ -26,7 +26,7 @@ from rowlock.features.steps import sql as steps
 from rowlock.model.attachments import Attachment
 from rowlock.model.progress import checked_progress
 from rowlock.model.settlement import ErrorCategory, Returned, Settlement, State, success
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import attachments, history, workers
 from rowlock.store.admin import forms, limits, logins
 from rowlock.store.feature import Attached
@@ -121,7 +121,7 @@ def claims_and_settlements(s: Scene) -> None:
         run = jobs.db.run
         jobs.add(2)
         [first] = jobs.claim()
-        [second] = run(settle_and_claim, jobs.source(), 1, Admit.ALL, [success(first.id, first.token)]).claimed
+        [second] = run(settle_and_claim, jobs.source(), 1, SuspectPolicy.ALL, [success(first.id, first.token)]).claimed
         jobs.add(key="retry")
         s.write(s.t.jobs.cancel, second.id)
         failed = {"category": ErrorCategory.FAILED, "retry": ("a", "retry")}

@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.jobs import settle
@@ -22,7 +22,7 @@ def test_the_statements_on_the_page_are_those_of_the_code() -> None:
     success = settle._SUCCEEDED
     extend = f"lease_expires_at = {dialect.plus_ms('{now}', '{lease_ms}')}"
     assert re.findall(r"```sql\n(.*?)\n```", PAGE.read_text(), re.DOTALL) == [
-        sql.claim("statement_timestamp()", Admit.ONE).strip(),
+        sql.claim("statement_timestamp()", SuspectPolicy.ONE).strip(),
         sql.fenced_update(extend, now, (), False).strip(),
         sql.fenced_update(settle._assignments(dialect, success), now, (), False).strip(),
     ]

@@ -17,7 +17,7 @@ from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import LeaseRef, Renewal
 from rowlock.types import Progress
 from rowlock.worker import lease_renewer
-from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
+from rowlock.worker.lease_renewer import LeaseRenewalService, LeaseRenewer
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.state.job_hooks import AttachmentBuffer
 from support.scripted import ScriptedDatabase, SlotsHarness
@@ -52,7 +52,7 @@ class Holds:
         )
         self.harness = SlotsHarness(jobs, db=self.db, slots=8)
         db, source = cast("Any", self.db), JobLeases(self.harness.registry.source("default"))
-        self.kept = RenewedLeases(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
+        self.kept = LeaseRenewalService(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
         self.db.dialect.has_server = True
         self.kept._stay_connected = AsyncMock()  # a scripted database has no connection
 

@@ -85,7 +85,7 @@ class Busy(background_service.Service):
     failure: Exception | None = None
 
     def __init__(self, db: Any, spacing: Spacing) -> None:
-        super().__init__(db, ServiceHealth(Outage(db, Events(Hooks())), health.Beat("busy")))
+        super().__init__(db, ServiceHealth(Outage(db, Events(Hooks())), health.LoopHeartbeat("busy")))
         self.spacing = spacing
         self.rounds: list[float] = []
 

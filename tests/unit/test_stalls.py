@@ -13,7 +13,7 @@ import pytest
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import connect_error, may_come_from_delay
 from rowlock.worker.monitoring import loop_monitor
-from rowlock.worker.monitoring.health import Beat
+from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.loop_monitor import LoopMonitor
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.monitoring.stalls import RECENT_S, TICK_S, Stalls
@@ -23,7 +23,7 @@ from support.waiting import BOUND
 
 @pytest.fixture
 def health() -> ServiceHealth:
-    return ServiceHealth(Outage(ScriptedDatabase(), Mock()), Beat("renewer"))
+    return ServiceHealth(Outage(ScriptedDatabase(), Mock()), LoopHeartbeat("renewer"))
 
 
 def stall(stalls: Stalls, seconds: float) -> None:
@@ -98,7 +98,7 @@ def test_a_stall_is_no_blocked_event_loop(
     # contract: L4
     monkeypatch.setattr(loop_monitor, "monotonic", Mock(side_effect=[0, 60]))
     stalls = Stalls()
-    monitor = LoopMonitor(Mock(), 0, Beat("watch"), 6, lambda _: None, stalls)
+    monitor = LoopMonitor(Mock(), 0, LoopHeartbeat("watch"), 6, lambda _: None, stalls)
     monitor.poll()
     stall(stalls, stall_s)
     monitor.poll()

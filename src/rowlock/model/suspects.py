@@ -26,7 +26,7 @@ def suspicion(crashes: int, *, last_attempt: bool) -> Suspicion:
     return Suspicion.ISOLATED if crashes > 1 or last_attempt else Suspicion.SHARED
 
 
-class Admit(Enum):
+class SuspectPolicy(Enum):
     """The suspects that a claim may take."""
 
     NONE = auto()
@@ -39,13 +39,13 @@ class Admit(Enum):
     @property
     def max_suspicion(self) -> Suspicion:
         """The highest suspicion that the claim may take."""
-        if self is Admit.NONE:
+        if self is SuspectPolicy.NONE:
             return Suspicion.NONE
-        return Suspicion.SHARED if self is Admit.SHARED else Suspicion.ISOLATED
+        return Suspicion.SHARED if self is SuspectPolicy.SHARED else Suspicion.ISOLATED
 
-    def after(self, taken: Iterable[int]) -> Admit:
+    def after(self, taken: Iterable[int]) -> SuspectPolicy:
         """Return what the claim may still take, after it has taken records with these suspicions."""
-        return Admit.NONE if self is Admit.ONE and any(taken) else self
+        return SuspectPolicy.NONE if self is SuspectPolicy.ONE and any(taken) else self
 
     def among(self, records: Iterable[R], suspicion_of: Callable[[R], int]) -> list[R]:
         """Return the records that the claim may take, in order."""

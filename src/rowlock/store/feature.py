@@ -20,7 +20,7 @@ NewJobs = Collection[tuple[InsertPolicy, Sequence[EnqueueRequest]]]
 """The jobs that are inserted together, grouped by their declaration."""
 
 
-class Expiry(NamedTuple):
+class TableRetention(NamedTuple):
     """When the rows of a table are deleted: a duration such as "7d" after the time in an indexed column."""
 
     column: str
@@ -63,8 +63,8 @@ class StoreFeature:
     """
 
     name: ClassVar[str]
-    tables: ClassVar[Mapping[Table, Expiry | None]] = {}
-    """The feature's tables, each with its expiry rule. None means that rows never expire."""
+    tables: ClassVar[Mapping[Table, TableRetention | None]] = {}
+    """The feature's tables, each with its retention. None keeps the rows forever."""
     row_formats: ClassVar[Sequence[RowFormat[Any]]] = ()
     """A format for each table with JSON or other structured text. `app.status()` names the unreadable rows."""
 

@@ -9,7 +9,7 @@ from typing import Any, Protocol, runtime_checkable
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, ClaimTicket, LeaseRef, Peek, Renewal, SettleResult
 
@@ -89,7 +89,7 @@ class Skip:
 
     ids: set[Any] = field(default_factory=set[Any])
     mutex_keys: list[set[Values]] = field(default_factory=list[set[Values]])
-    suspects: Admit = Admit.ALL
+    suspects: SuspectPolicy = SuspectPolicy.ALL
     """The crash suspects that the claim may take."""
     limited: bool = False
     """Whether to also claim jobs with a lock or a limit."""

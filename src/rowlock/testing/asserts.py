@@ -11,7 +11,7 @@ from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import pluralize
 from rowlock.store.admin.records import JobRecord
-from rowlock.testing.finding import EnqueuedJob, Wanted
+from rowlock.testing.finding import EnqueuedJob, JobMatcher
 
 MAX_SHOWN = 10
 """The maximum number of items in each list of a message."""
@@ -19,7 +19,7 @@ MAX_SHOWN = 10
 
 def wrong_number(
     job: Job[Any, Any],
-    wanted: Wanted,
+    wanted: JobMatcher,
     count: int | None,
     found: Sequence[EnqueuedJob],
     numbers: Mapping[str, int],
@@ -42,7 +42,7 @@ def wrong_number(
     return "\n".join(lines)
 
 
-def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedJob], now: datetime) -> str:
+def unwanted(job: Job[Any, Any], wanted: JobMatcher, found: Sequence[EnqueuedJob], now: datetime) -> str:
     """Return the message of `refute_enqueued`."""
     return "\n".join([f"expected no job named {job.name!r}{wanted}, but found {len(found)}:", *_listed(found, now)])
 
@@ -59,7 +59,7 @@ def unseen(failures: Sequence[tuple[JobRecord, BaseException]]) -> str:
     return "\n".join([*lines, "If you expect them, assert on `failures`, or pass allow_failures=True."])
 
 
-def _listed(found: Sequence[EnqueuedJob], now: datetime, wanted: Wanted | None = None) -> list[str]:
+def _listed(found: Sequence[EnqueuedJob], now: datetime, wanted: JobMatcher | None = None) -> list[str]:
     """Describe each record in a line. With `wanted`, a second line says where it differs."""
     lines: list[str] = []
     for each in found[:MAX_SHOWN]:

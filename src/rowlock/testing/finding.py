@@ -59,7 +59,7 @@ class EnqueuedJob:
 
 
 @dataclass(frozen=True)
-class Wanted:
+class JobMatcher:
     """The filters of an assertion. None matches anything."""
 
     where: Mapping[str, Any]
@@ -95,7 +95,7 @@ class Wanted:
 
 def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
-) -> Wanted:
+) -> JobMatcher:
     """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `ArgumentError`."""
     names = job._definition.parameters.template_fields
     for name in where or {}:
@@ -104,7 +104,7 @@ def wanted(
             raise ArgumentError(f"`where` uses the parameter {name!r}, but job {job.name!r} has {there}.")
     if state is not None and state not in tuple(State):
         raise ArgumentError(f"There is no state {short_repr(state)}. Use one of {', '.join(State)}.")
-    return Wanted(where or {}, key, queue, None if state is None else str(state))
+    return JobMatcher(where or {}, key, queue, None if state is None else str(state))
 
 
 def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedJob]:

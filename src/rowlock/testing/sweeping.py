@@ -9,7 +9,7 @@ from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sweeper import Sweeper
 from rowlock.testing.app_view import CaseAppView
 from rowlock.worker.monitoring.events import Events
-from rowlock.worker.monitoring.health import Beat
+from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
 OWNER = "test case"
@@ -21,7 +21,7 @@ async def sweep(app: CaseAppView) -> SweepReport:
     total = SweepReport()
     events = Events(app._hooks)
     for db in app.databases.values():
-        health = ServiceHealth(Outage(db, events), Beat("sweeper"))
+        health = ServiceHealth(Outage(db, events), LoopHeartbeat("sweeper"))
         sweeper = Sweeper(app, db, health, events, blocking=_run_inline, token=OWNER, paced=False)
         while True:
             report = await sweeper.sweep()

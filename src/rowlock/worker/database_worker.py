@@ -20,7 +20,7 @@ from rowlock.worker.claim.slots import SettlementWriter, Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
 from rowlock.worker.consumer import Consumer
 from rowlock.worker.feature import ServiceContext, features_of
-from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
+from rowlock.worker.lease_renewer import LeaseRenewalService, RenewalService
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
 from rowlock.worker.maintenance.heartbeat import HeartbeatWriter
@@ -30,7 +30,7 @@ from rowlock.worker.maintenance.poller import Poller
 from rowlock.worker.maintenance.reaper import Reaper
 from rowlock.worker.maintenance.rescuer import Rescuer
 from rowlock.worker.maintenance.tenant_poller import GROUP_SIZE, GroupPoller, TenantPoller
-from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
+from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, LoopHeartbeat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, MAX_TIMEOUT_S, Outage, ServiceHealth
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.runtime.timeouts import end_all
@@ -115,7 +115,7 @@ class DatabaseWorker:
     def _transaction_slots(self) -> TransactionSlots:
         handlers = self._group.handlers(self.db)
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
-        beat = self._beat("handlers", float("inf")) if handlers.size else Beat("handlers")
+        beat = self._beat("handlers", float("inf")) if handlers.size else LoopHeartbeat("handlers")
         return TransactionSlots(self.db, ServiceHealth(self.outage, beat), handlers)
 
     def _serve_consumer(self, consumer: Consumer, sizes: Mapping[str, int]) -> None:
@@ -181,7 +181,7 @@ class DatabaseWorker:
                 writer.on_free(producer.call)
             self.producers.append(producer)
             self._job_claimers[producer] = claimer
-        renewal = RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments)
+        renewal = LeaseRenewalService(db, health("renewer"), self.held, lease_s, table, self._attachments)
         renewal.hand_over_attachments = lambda: resources.threads.call(self._start_attachment_write)
         self.renewal_services.append(renewal)
         if db.tenant is None:
@@ -205,7 +205,7 @@ class DatabaseWorker:
         self._pollers += self._feature_services
         self._share_polls(announcer, settler, renewal)
 
-    def _share_polls(self, announcer: Announcer, settler: Settler, renewal: RenewedLeases) -> None:
+    def _share_polls(self, announcer: Announcer, settler: Settler, renewal: LeaseRenewalService) -> None:
         db = self.db
         health = self._health
         poll_s = self._poll_s
@@ -425,6 +425,6 @@ class DatabaseWorker:
     def _health(self, service: str) -> ServiceHealth:
         return ServiceHealth(self.outage, self._beat(service))
 
-    def _beat(self, service: str, within: float = IDLE_HEARTBEAT_S) -> Beat:
+    def _beat(self, service: str, within: float = IDLE_HEARTBEAT_S) -> LoopHeartbeat:
         # A failing tenant schema must not fail the health check, because the process also serves other tenants.
         return self._resources.health.beat(service + self._suffix, within, optional=self.db.tenant is not None)

@@ -31,7 +31,7 @@ from rowlock.model.settlement import (
     is_retried,
 )
 from rowlock.model.steps import AttemptSteps
-from rowlock.store.admin.runnable import Known
+from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.connections.database import Database
 from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
@@ -267,7 +267,7 @@ def versions_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     }
 
 
-class KnownVersions(Mapping[JobVersion, Known]):
+class KnownVersions(Mapping[JobVersion, KnownJob]):
     """The declared job versions, for replay, release and explain.
 
     After `payload_schemas.load`, a lookup also finds compatible signatures.
@@ -281,7 +281,7 @@ class KnownVersions(Mapping[JobVersion, Known]):
         self._jobs = {name: job for name, job in app.declared_jobs.items() if job.database == db.declared_name}
         self._versions = versions_of(app, db)
 
-    def __getitem__(self, version: JobVersion) -> Known:
+    def __getitem__(self, version: JobVersion) -> KnownJob:
         job = self._jobs[version.job]
         if not job._definition.knows(version.fingerprint, self._db.payload_schemas):
             raise KeyError(version)
@@ -289,7 +289,7 @@ class KnownVersions(Mapping[JobVersion, Known]):
         db = self._db
         is_fixed = job._definition.has_handler and given_lease(job, settings) and must_cover_timeout(job, settings, db)
         lease_ms = whole_ms(lease_of(job, settings, db)) if is_fixed else None
-        return Known(
+        return KnownJob(
             tuple(job._definition.names),
             lease_ms,
             runs=job._definition.has_handler,

@@ -20,7 +20,7 @@ from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, NewJobs
+from rowlock.store.feature import EnqueueWrites, JobSet, NewJobs, TableRetention
 from rowlock.store.jobs import follow_ups
 from rowlock.store.sql_context import SqlContext
 from rowlock.worker.feature import Feature, ServiceContext
@@ -40,7 +40,7 @@ class BatchesFeature(Feature):
     fault_points = ("batches",)
     row_formats = (ROW_FORMAT,)
     tables = {
-        schema.batch: Expiry("ended_at", "7d"),
+        schema.batch: TableRetention("ended_at", "7d"),
         schema.batch_job: None,  # deleted with its job or its batch
     }
 

@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from rowlock.features.progress import sql
 from rowlock.store import schema
-from rowlock.store.feature import Attached, Expiry, StoreFeature
+from rowlock.store.feature import Attached, StoreFeature, TableRetention
 from rowlock.store.sql_context import SqlContext
 
 
@@ -18,7 +18,7 @@ class ProgressFeature(StoreFeature):
     """Saves what `ctx.progress` reports, and shows it in the job's record."""
 
     name = "progress"
-    tables = {schema.progress: Expiry("updated_at", "7d")}
+    tables = {schema.progress: TableRetention("updated_at", "7d")}
 
     @override
     def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:

@@ -26,7 +26,7 @@ from rowlock.worker.background_service import Service
 from rowlock.worker.claim.producer import Claimer, LeaseClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
-from rowlock.worker.lease_renewer import RenewedLeases
+from rowlock.worker.lease_renewer import LeaseRenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.settler import Settler
 from rowlock.worker.state.resources import WorkerResources
@@ -51,7 +51,7 @@ class SubscriptionWorker:
     ) -> None:
         self.held: dict[str, Attempt] = {}
         """The running rows, by token."""
-        self.renewal: RenewedLeases | None = None
+        self.renewal: LeaseRenewalService | None = None
         """The lease renewal service, or None if the table uses locks."""
         self.monitored: Monitored | None = None
         """The locking connections for the session monitor to check. None for leases, and on SQLite."""
@@ -68,7 +68,9 @@ class SubscriptionWorker:
         if isinstance(claim, Lease):
             source = LeasedRows(queue)
             self.slots, claimer, fail_exhausted = self._by_statements(source, size)
-            self.renewal = RenewedLeases(db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
+            self.renewal = LeaseRenewalService(
+                db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source
+            )
         elif db.holds_by_session:
             source = RowLockedRows(queue) if isinstance(claim, RowLock) else AdvisoryLockedRows(queue)
             self.slots, claimer, fail_exhausted = self._by_locks(source, size)

@@ -13,7 +13,7 @@ from rowlock.features.results.poller import ResultPoller
 from rowlock.model.job import Job
 from rowlock.model.return_type import returns_value
 from rowlock.store import schema
-from rowlock.store.feature import Attached, Expiry
+from rowlock.store.feature import Attached, TableRetention
 from rowlock.store.sql_context import SqlContext
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.setup.findings import Finding
@@ -27,7 +27,7 @@ class ResultsFeature(Feature):
 
     name = "results"
     row_formats = (sql.ROW_FORMAT,)
-    tables = {schema.result: Expiry("expires_at", "1h")}
+    tables = {schema.result: TableRetention("expires_at", "1h")}
 
     @override
     def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:

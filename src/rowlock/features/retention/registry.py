@@ -62,8 +62,8 @@ def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
     """Return the lifecycles of all of Rowlock's tables: those of the engine, and those of `features`."""
     own = dict(_ENGINE_TABLES)
     for feature in features:
-        for table, expiry in feature.tables.items():
-            own[table.name] = _RECORD if expiry is None else Lifecycle("transient", ttl=Ttl(*expiry))
+        for table, retention in feature.tables.items():
+            own[table.name] = _RECORD if retention is None else Lifecycle("transient", ttl=Ttl(*retention))
     return own
 
 

@@ -22,7 +22,7 @@ from rowlock.store.types import JobVersion
 _CATEGORIES = (ErrorCategory.UNKNOWN_JOB, ErrorCategory.SCHEMA_MISMATCH, ErrorCategory.INVALID_POLICY)
 
 
-class Known(NamedTuple):
+class KnownJob(NamedTuple):
     """A job that this application declares. `names` has the job's name followed by its aliases."""
 
     names: tuple[str, ...]
@@ -37,7 +37,7 @@ class Known(NamedTuple):
     """The command of the job's host. None if Rowlock's own worker runs it."""
 
 
-KnownVersions = Mapping[JobVersion, Known]
+KnownVersions = Mapping[JobVersion, KnownJob]
 
 
 def own_jobs(versions: KnownVersions) -> set[str]:

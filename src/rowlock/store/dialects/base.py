@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 from sqlalchemy import ColumnElement, Executable, func, literal, literal_column, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.connector import ConnectorHooks
@@ -155,7 +155,7 @@ class Dialect(ABC):
         db: DialectContext,
         source: Source,
         limit: int,
-        suspects: Admit,
+        suspects: SuspectPolicy,
         also: FencedUpdate | None,
     ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` with the same commit."""
@@ -172,7 +172,7 @@ class Dialect(ABC):
         source: Source,
         candidates: list[Candidate],
         limit: int,
-        suspects: Admit,
+        suspects: SuspectPolicy,
     ) -> list[Claimed]:
         """Claim the candidates. If other workers took or locked some, read more to fill the limit."""
         claimed = list[Claimed]()
@@ -192,7 +192,13 @@ class Dialect(ABC):
         return sorted(claimed, key=claim_order)
 
     def read_front(
-        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], *, suspects: Admit
+        self,
+        conn: Connection,
+        db: DialectContext,
+        source: Source,
+        limits: Mapping[str, int],
+        *,
+        suspects: SuspectPolicy,
     ) -> list[Candidate]:
         """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
         if source.by_version:
@@ -213,7 +219,7 @@ class Dialect(ABC):
         return sorted(front, key=claim_order)
 
     def _read_front_by_version(
-        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: Admit
+        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: SuspectPolicy
     ) -> list[Candidate]:
         """Do `read_front` behind a backlog of jobs that this worker can't run."""
         unparked = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
@@ -224,7 +230,14 @@ class Dialect(ABC):
         return sorted(due, key=claim_order)
 
     def _read_by_priority(
-        self, conn: Connection, db: DialectContext, source: Source, wait_key: str, limit: int, *, suspects: Admit
+        self,
+        conn: Connection,
+        db: DialectContext,
+        source: Source,
+        wait_key: str,
+        limit: int,
+        *,
+        suspects: SuspectPolicy,
     ) -> list[Candidate]:
         due = list[Candidate]()
         statement = claim_queries.candidates(1, self.due_hint, self.scan_now(db), suspects=suspects, one_priority=True)
@@ -394,7 +407,7 @@ class Dialect(ABC):
         ), {"sample_id": sample_id}
 
     def read_by_version(
-        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: Admit
+        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: SuspectPolicy
     ) -> tuple[list[Candidate], list[Candidate]]:
         """Return the first due jobs of each wait key in `limits`, and the first future ones before them.
 

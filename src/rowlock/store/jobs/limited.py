@@ -16,7 +16,7 @@ from sqlalchemy import select
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.driver import direct
 from rowlock.store.jobs import turns
@@ -55,7 +55,7 @@ def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
     return Peek(due=False, wait=min(waits, default=None), limited=True)
 
 
-def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: Admit) -> list[Claimed]:
+def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: SuspectPolicy) -> list[Claimed]:
     """Among the next `limit` jobs that can start, claim those with a lock or a limit."""
     if not source.versions or monotonic() < db.skip_limit_lock_until:
         return []
@@ -89,7 +89,7 @@ class _Choice(NamedTuple):
 class _Claim:
     """One claim under the limit lock."""
 
-    def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: Admit) -> None:
+    def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: SuspectPolicy) -> None:
         self._conn = conn
         self._db = db
         self._source = source

@@ -52,7 +52,7 @@ class HealthReport(TypedDict):
     counters: CountersReport
 
 
-class Beat:
+class LoopHeartbeat:
     """One loop's heartbeat. The loop writes it, and any thread can read it."""
 
     def __init__(self, name: str, within: float = IDLE_HEARTBEAT_S) -> None:
@@ -107,11 +107,11 @@ class Health:
     """The status of one worker, and the heartbeats of its loops."""
 
     def __init__(self) -> None:
-        self.beats: dict[str, Beat] = {}
+        self.beats: dict[str, LoopHeartbeat] = {}
         self._optional: set[str] = set()
         self.status: HealthStatus = "starting"
 
-    def beat(self, name: str, within: float = IDLE_HEARTBEAT_S, *, optional: bool = False) -> Beat:
+    def beat(self, name: str, within: float = IDLE_HEARTBEAT_S, *, optional: bool = False) -> LoopHeartbeat:
         """Return the heartbeat of the loop `name`, creating it on first use.
 
         An `optional` loop is reported, but doesn't make the worker unhealthy.
@@ -119,7 +119,7 @@ class Health:
         if optional:
             self._optional.add(name)
         found = self.beats.get(name)
-        return found if found is not None else self.beats.setdefault(name, Beat(name, within))
+        return found if found is not None else self.beats.setdefault(name, LoopHeartbeat(name, within))
 
     def loops(self) -> tuple[HealthStatus, dict[str, LoopReport]]:
         """Return the status and each loop's report. The status is "failing" if a loop of a started worker fails."""

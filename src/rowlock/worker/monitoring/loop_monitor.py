@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Any
 
 from rowlock.model.log import log
-from rowlock.worker.monitoring.health import Beat
+from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.stalls import Stalls
 
 LONGEST_BOUND_S = 10.0
@@ -31,7 +31,7 @@ class LoopMonitor:
         self,
         loop: asyncio.AbstractEventLoop,
         thread: int,
-        beat: Beat,
+        beat: LoopHeartbeat,
         shortest_lease_s: float,
         job_of: Callable[[asyncio.Task[Any]], str | None],
         stalls: Stalls,

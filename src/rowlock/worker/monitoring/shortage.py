@@ -8,7 +8,7 @@ import os
 from contextvars import Context
 
 from rowlock.model.log import log
-from rowlock.worker.monitoring.health import Beat, Health
+from rowlock.worker.monitoring.health import Health, LoopHeartbeat
 
 RECOVERED_AFTER_S = 2.0
 """A shortage is over when nothing has failed for this long. Retries are more frequent."""
@@ -47,7 +47,7 @@ class Shortage:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(RECOVERED_AFTER_S, self._end, beat, context=Context())
 
-    def _end(self, beat: Beat) -> None:
+    def _end(self, beat: LoopHeartbeat) -> None:
         self._timer = None
         beat.ok()
         log.info("the system has enough resources again")

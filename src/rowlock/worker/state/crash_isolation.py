@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Container, Iterable
 from contextlib import suppress
 
-from rowlock.model.suspects import Admit, Suspicion
+from rowlock.model.suspects import SuspectPolicy, Suspicion
 from rowlock.store.types import Claimed
 
 MAX_WAIT_S = 0.5
@@ -17,14 +17,14 @@ class CrashIsolation:
     """A shared-exclusive lock for a worker's crash suspects. They hold it from the claim until the settlement."""
 
     def __init__(self) -> None:
-        self._claims: list[Admit] = []
+        self._claims: list[SuspectPolicy] = []
         """The reservations of the claims in flight."""
         self._running: list[tuple[Claimed, Container[str]]] = []
         self._claims_ended = asyncio.Event()
         self._line = asyncio.Lock()
         self._waiting = 0
 
-    async def reserve_in_turn(self) -> Admit:
+    async def reserve_in_turn(self) -> SuspectPolicy:
         """Like `reserve`, but wait for the claims in flight. A busy queue nearly always has one."""
         self._waiting += 1
         try:
@@ -37,21 +37,21 @@ class CrashIsolation:
             self._waiting -= 1
         return self.reserve(has_waited=True)
 
-    def reserve(self, *, has_waited: bool = False) -> Admit:
+    def reserve(self, *, has_waited: bool = False) -> SuspectPolicy:
         """Return the suspects that one claim may take. Call `assign` when that claim has ended."""
         self._running = [(record, held) for record, held in self._running if record.token in held]
         running = {record.suspect for record, _ in self._running}
         if running:
-            admit = Admit.NONE if Suspicion.ISOLATED in running else Admit.SHARED
+            policy = SuspectPolicy.NONE if Suspicion.ISOLATED in running else SuspectPolicy.SHARED
         else:
-            admit = Admit.ONE if (has_waited or not self._waiting) and not self._claims else Admit.NONE
-        if admit is not Admit.NONE:
-            self._claims.append(admit)
-        return admit
+            policy = SuspectPolicy.ONE if (has_waited or not self._waiting) and not self._claims else SuspectPolicy.NONE
+        if policy is not SuspectPolicy.NONE:
+            self._claims.append(policy)
+        return policy
 
-    def assign(self, reserved: Admit, records: Iterable[Claimed], held: Container[str]) -> None:
+    def assign(self, reserved: SuspectPolicy, records: Iterable[Claimed], held: Container[str]) -> None:
         """Pass a reservation to the suspects among the claimed records, for as long as their tokens are in `held`."""
-        if reserved is not Admit.NONE:
+        if reserved is not SuspectPolicy.NONE:
             self._claims.remove(reserved)
             self._running += [(record, held) for record in records if record.suspect]
             if not self._claims:

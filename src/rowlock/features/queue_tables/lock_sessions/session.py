@@ -16,7 +16,7 @@ from rowlock.features.queue_tables.sql.lock_session import (
     open_lock_session,
 )
 from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.connections import engines
 from rowlock.store.connections.handler_pool import Handlers
 from rowlock.store.driver.interrupts import cancellable, close_briefly
@@ -39,7 +39,7 @@ class Session:
         self.ends: list[tuple[Attempt, Settlement]] = []
         """The settlements to write once every record has an outcome."""
         self.lost = False
-        self.reserved = Admit.NONE
+        self.reserved = SuspectPolicy.NONE
         """The claim's reservation in the worker's `CrashIsolation`."""
         self.since = monotonic()
         """The monotonic time of the checkout, when the connection was last known to work."""

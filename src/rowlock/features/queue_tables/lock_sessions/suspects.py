@@ -14,7 +14,7 @@ from rowlock.features.queue_tables.sql.lock_session import LockSource
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
 from rowlock.model.log import log
 from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.model.suspects import Admit, suspicion
+from rowlock.model.suspects import SuspectPolicy, suspicion
 from rowlock.model.validation import pluralize
 from rowlock.store.protocols import Skip
 from rowlock.store.types import Claimed, MovedJob
@@ -55,7 +55,7 @@ class Suspects:
         singly = False
         while True:
             held.source = None
-            skip = replace(self._skip(), suspects=Admit.ONE)
+            skip = replace(self._skip(), suspects=SuspectPolicy.ONE)
             size = 1 if singly else (self._slots.batch_size or 1)
             records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
             if not records or not self._enabled:
@@ -99,7 +99,7 @@ class Suspects:
         ):
             return True
         isolation.assign(session.reserved, (), ())
-        session.reserved = Admit.NONE
+        session.reserved = SuspectPolicy.NONE
         return False
 
     async def _log_starts(self, session: Session, records: Sequence[Claimed]) -> None:

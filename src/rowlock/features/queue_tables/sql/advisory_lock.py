@@ -23,7 +23,7 @@ from rowlock.features.queue_tables.sql.row_lock import LockedTable
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, MovedJob, SettleResult
@@ -37,20 +37,20 @@ class AdvisoryLockedRows(LockedTable):
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Lock at most `limit` due rows by their keys. Leave no transaction open.
 
-        With `Admit.ONE`, a crash suspect is returned alone, and only `count_start` increments its `attempt`.
+        With `SuspectPolicy.ONE`, a crash suspect is returned alone, and only `count_start` increments its `attempt`.
         """
         claimed: list[Claimed] = []
         for candidate in candidates.candidates(conn, db, self.queue, self.queue.without_refused(skip), more=limit):
             record = self._take(conn, db, candidate, skip.suspects, is_first=not claimed)
             if record is not None:
                 claimed.append(record)
-                if (record.suspect and skip.suspects is Admit.ONE) or len(claimed) >= limit:
+                if (record.suspect and skip.suspects is SuspectPolicy.ONE) or len(claimed) >= limit:
                     break
         conn.commit()
         return claimed
 
     def _take(
-        self, conn: Connection, db: SqlContext, candidate: Candidate, suspects: Admit, *, is_first: bool
+        self, conn: Connection, db: SqlContext, candidate: Candidate, suspects: SuspectPolicy, *, is_first: bool
     ) -> Claimed | None:
         queue = self.queue
         keys = keys_of(queue, candidate)
@@ -69,7 +69,9 @@ class AdvisoryLockedRows(LockedTable):
         rows = candidates.read(conn, queue, statement)
         attempts = {row.rl_id: candidates.attempt_of(queue, row) for row in rows}
         level = start_log.suspicions(conn, db, queue.name, attempts, queue.subscription.max_attempts).get(candidate.id)
-        if level is None or not (is_first if level and suspects is Admit.ONE else self._count(conn, db, candidate.id)):
+        if level is None or not (
+            is_first if level and suspects is SuspectPolicy.ONE else self._count(conn, db, candidate.id)
+        ):
             conn.rollback()
             free_last(conn, db, len(keys))
             return None

@@ -23,7 +23,7 @@ from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import rounded_up
 from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.dialects.time_columns import is_native
 from rowlock.store.dialects.time_zones import aware
 from rowlock.store.lease_clock import monotonic
@@ -101,10 +101,10 @@ class LeasedRows:
                 self._sent[skip.ticket] = records
         return records
 
-    def _limit_suspects(self, rows: list[Any], suspects: Admit) -> list[Any]:
+    def _limit_suspects(self, rows: list[Any], suspects: SuspectPolicy) -> list[Any]:
         """Return the rows that may run now. A row that may crash the process gets a batch to itself."""
         admitted = suspects.among(rows, candidates.suspicion_of)
-        if suspects is not Admit.ONE or not self.queue.subscription.batch_size:
+        if suspects is not SuspectPolicy.ONE or not self.queue.subscription.batch_size:
             return admitted
         suspected = [row for row in admitted if candidates.suspicion_of(row)]
         return suspected or admitted

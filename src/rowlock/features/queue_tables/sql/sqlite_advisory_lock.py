@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.sql.row_errors import claimed, ended, transac
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult
@@ -72,7 +72,8 @@ class ProcessLockedRows:
         attempts = {row.rl_id: candidates.attempt_of(queue, row) for row in rows}
         levels = start_log.suspicions(conn, db, queue.name, attempts, queue.subscription.max_attempts)
         kept = skip.suspects.among(rows, lambda row: levels[row.rl_id])
-        if skip.suspects is Admit.ONE and queue.subscription.batch_size:  # a row that may crash the process runs alone
+        # A row that may crash the process runs alone.
+        if skip.suspects is SuspectPolicy.ONE and queue.subscription.batch_size:
             kept = [row for row in kept if levels[row.rl_id]] or kept
         for id_ in levels.keys() - {row.rl_id for row in kept}:
             if levels[id_]:

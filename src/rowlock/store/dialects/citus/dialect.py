@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.dialects.base import Dialect, fetch
 from rowlock.store.dialects.citus import queries as sql
 from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue, CitusTimeColumns
@@ -49,7 +49,7 @@ class Citus(PostgreSQL):
         db: DialectContext,
         source: Source,
         limit: int,
-        suspects: Admit,
+        suspects: SuspectPolicy,
         also: FencedUpdate | None,
     ) -> ClaimResult:
         lock = postgresql.claim(self.now(db), suspects, sql.read_locked, by_version=source.by_version)

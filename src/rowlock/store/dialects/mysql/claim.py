@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import Admit
+from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
@@ -78,7 +78,7 @@ class ClaimHooks(Dialect):
         db: DialectContext,
         source: Source,
         limit: int,
-        suspects: Admit,
+        suspects: SuspectPolicy,
         also: FencedUpdate | None,
     ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit, normally in two round trips.
@@ -117,7 +117,7 @@ class ClaimHooks(Dialect):
         self,
         conn: Connection,
         db: DialectContext,
-        suspects: Admit,
+        suspects: SuspectPolicy,
         also: FencedUpdate | None,
         params: Mapping[str, Any],
     ) -> _Locked:

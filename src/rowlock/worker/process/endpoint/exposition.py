@@ -10,7 +10,7 @@ from rowlock.worker.monitoring.metrics import Metric, Sample
 CONTENT_TYPE = "text/plain; version=0.0.4"
 
 
-class Family(NamedTuple):
+class MetricFamily(NamedTuple):
     """A metric family. `values` maps each `name{labels}` string to its value."""
 
     name: str
@@ -19,7 +19,7 @@ class Family(NamedTuple):
     values: dict[str, float]
 
 
-Families: TypeAlias = dict[str, Family]
+Families: TypeAlias = dict[str, MetricFamily]
 
 
 def families(metrics: Iterable[Metric]) -> Families:
@@ -32,7 +32,7 @@ def families(metrics: Iterable[Metric]) -> Families:
             lines |= (
                 _histogram(name, sample) if metric.kind == "histogram" else {_line(name, sample.labels): sample.value}
             )
-        found[name] = Family(name, metric.kind, metric.help, lines)
+        found[name] = MetricFamily(name, metric.kind, metric.help, lines)
     return found
 
 

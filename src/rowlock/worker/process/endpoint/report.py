@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from rowlock.worker.process.endpoint.exposition import CONTENT_TYPE, Families, Family, added, text
+from rowlock.worker.process.endpoint.exposition import CONTENT_TYPE, Families, MetricFamily, added, text
 from rowlock.worker.process.endpoint.server import LIVE, METRICS, READY, Answer, as_json
 
 HUNG = timedelta(minutes=5)
@@ -38,7 +38,7 @@ class Report(NamedTuple):
     def of_line(line: str) -> Report:
         """Parse the output of `as_line`."""
         is_ready, is_hung, health, metrics = json.loads(line)
-        return Report(is_ready, is_hung, health, {name: Family(*family) for name, family in metrics.items()})
+        return Report(is_ready, is_hung, health, {name: MetricFamily(*family) for name, family in metrics.items()})
 
 
 def answers(
