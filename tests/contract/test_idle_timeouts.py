@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import make_url
 
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import Source
 from support.databases import Database
@@ -32,7 +32,7 @@ LIMIT = {"postgresql": "{0}sUTC10", "mariadb": "{0} {0} 259200", "mysql": "{0}"}
 async def test_idle_session_timeouts_release_no_lock(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))
-    handlers, jobs = Handlers(db, 1), JobLeases(Source("default", (), "test"))
+    handler_pool, jobs = HandlerPool(db, 1), JobLeases(Source("default", (), "test"))
     try:
         with db.engine().connect() as connection:
             assert connection.execute(sa.text(LOOK[dialect])).scalar_one() != LONG[dialect]
@@ -40,11 +40,11 @@ async def test_idle_session_timeouts_release_no_lock(database: Database, dialect
             assert connection.execute(sa.text(LOOK[dialect])).scalar_one() == LONG[dialect]
         for timeout_s in (7, 1000, 1000, 7):  # each handler gets its own limit, on the same connection
             limit = LIMIT[dialect].format(timeout_s + 15)
-            with handlers.open(jobs, timeout_s) as transaction:
+            with handler_pool.open(jobs, timeout_s) as transaction:
                 assert transaction.sync.execute(sa.text(LOOK[dialect])).scalar_one() == limit
-            async with handlers.aopen(jobs, 10, timeout_s) as transaction:
+            async with handler_pool.aopen(jobs, 10, timeout_s) as transaction:
                 assert transaction.aconnection is not None
                 assert (await transaction.aconnection.execute(sa.text(LOOK[dialect]))).scalar_one() == limit
     finally:
-        await handlers.aclose()
+        await handler_pool.aclose()
         db.close()

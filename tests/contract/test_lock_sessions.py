@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.lock_sessions.session import aworking
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.lock_session import LockSession, aopen_lock_session, open_lock_session
 from rowlock.model.settlement import Returned
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.types import SettleResult
 from support.databases import Database
 from support.drivers import done
@@ -40,8 +40,8 @@ def live(app_factory: Callable[..., App], database: Database) -> Live:
 
 
 @pytest.fixture
-def pool(live: Live) -> Iterator[Handlers]:
-    handlers = Handlers(live.store, 1)
+def pool(live: Live) -> Iterator[HandlerPool]:
+    handlers = HandlerPool(live.store, 1)
     yield handlers
     handlers.close()
 
@@ -55,7 +55,7 @@ def source(live: Live) -> Any:
 @pytest.mark.parametrize("is_cut", [False, True])
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_a_session_that_fails_to_open_returns_its_connection(
-    pool: Handlers, source: Any, database: Database, monkeypatch: pytest.MonkeyPatch, is_async: bool, is_cut: bool
+    pool: HandlerPool, source: Any, database: Database, monkeypatch: pytest.MonkeyPatch, is_async: bool, is_cut: bool
 ) -> None:
     # contract: K2
     sessions: list[LockSession] = []
@@ -72,7 +72,9 @@ async def test_a_session_that_fails_to_open_returns_its_connection(
     assert sessions[0].sync.engine.pool.checkedout() == 0
 
 
-async def test_an_async_handler_closes_the_session_that_was_given_up_while_it_ran(pool: Handlers, source: Any) -> None:
+async def test_an_async_handler_closes_the_session_that_was_given_up_while_it_ran(
+    pool: HandlerPool, source: Any
+) -> None:
     # contract: K2
     held = await aopen_lock_session(pool, source, BOUND)
     async with aworking(held, pool, BOUND):
@@ -81,7 +83,7 @@ async def test_an_async_handler_closes_the_session_that_was_given_up_while_it_ra
 
 
 async def test_a_rollback_that_times_out_keeps_the_handlers_error(
-    pool: Handlers, source: Any, monkeypatch: pytest.MonkeyPatch
+    pool: HandlerPool, source: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: K2
     held = await aopen_lock_session(pool, source, BOUND)

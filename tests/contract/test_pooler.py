@@ -21,7 +21,7 @@ from sqlalchemy.util import greenlet_spawn
 from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, RowLock
 from rowlock.errors import DatabaseBusy, SettingsError, StartRefused
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.monitoring import outage
@@ -417,7 +417,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
         target = database.url if mode == "direct" else stack.enter_context(pooled(database, pool_mode=mode))
         proxy = stack.enter_context(Proxy(target))
         app = App(create_async_engine(async_url(proxy.url)) if driver == "asyncpg" else proxy.url)
-        handlers, logins = Handlers(app.databases["default"], 1), list[int]()
+        handler_pool, logins = HandlerPool(app.databases["default"], 1), list[int]()
         await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql("SELECT 1"))
 
         def once_asleep(interrupt: Callable[[], object]) -> None:
@@ -428,14 +428,14 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
         async def run_statement() -> None:
             if driver == "own statement":
                 await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql(SLEEP))
-            async with handlers.aopen(None, 30, 600) as transaction:
+            async with handler_pool.aopen(None, 30, 600) as transaction:
                 await greenlet_spawn(transaction.sync.exec_driver_sql, SLEEP)
 
         if driver == "sync":
             press = partial(signal.pthread_kill, threading.get_ident(), signal.SIGUSR1)
             stack.callback(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, signal.default_int_handler))
             threading.Thread(target=once_asleep, args=(press,)).start()
-            with pytest.raises(KeyboardInterrupt), handlers.open(None, 600) as transaction:
+            with pytest.raises(KeyboardInterrupt), handler_pool.open(None, 600) as transaction:
                 transaction.sync.exec_driver_sql(SLEEP)
         else:
             task = asyncio.create_task(run_statement())
@@ -446,7 +446,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
         assert (proxy.logins > logins[0]) == (mode == "direct")
         assert not [each for each in caplog.records if each.name == "psycopg"]
         engine.dispose()  # `pooled` waits until no session is left
-        await handlers.aclose()
+        await handler_pool.aclose()
         await app.aclose()
 
 

@@ -294,7 +294,9 @@ async def test_a_transaction_that_cannot_begin_frees_its_slot(  # contract: K2
         [worker] = serve.workers(live.app)[0].database_workers
         worker._handling.health.timeout_s = TIMEOUT_S
         target = sa.create_engine(sync_url(proxy.url))  # only the handlers connect through the proxy
-        worker._handling.handlers._engine = engines.sync_engine(live.store, target, PoolRules(inf, for_handlers=True))
+        worker._handling.handler_pool._engine = engines.sync_engine(
+            live.store, target, PoolRules(inf, for_handlers=True)
+        )
         proxy.after(at)
         assert (await live.ended(work.enqueue())).state == "succeeded"
         assert not proxy.disarm()

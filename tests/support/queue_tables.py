@@ -33,7 +33,7 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.backoff import Backoff
 from rowlock.model.settlement import End, Returned, Settlement
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.protocols import Skip
 from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, MovedJob, SettleResult
 from support.live import Live
@@ -252,8 +252,8 @@ class Hand:
             )
         else:
             self.form = (RowLockedRows if queue.form == "row lock" else AdvisoryLockedRows)(table_queue)
-            self._handlers = Handlers(self.db, 1)
-            self._held = open_lock_session(self._handlers, self.form)
+            self._handler_pool = HandlerPool(self.db, 1)
+            self._held = open_lock_session(self._handler_pool, self.form)
 
     def __enter__(self) -> Self:
         return self
@@ -272,7 +272,7 @@ class Hand:
         if self._held is not None:
             self._held.sync.invalidate()
             self._held.close()
-            self._handlers.close()
+            self._handler_pool.close()
             self._held = None
 
     def look(self) -> bool:

@@ -38,7 +38,7 @@ from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
 from rowlock.testing.app_view import CaseAppView, app_view_of
 from rowlock.testing.clock import FrozenClock, Parts
-from rowlock.testing.databases import ConnectionDatabase, Engines, handlers_of, make_databases
+from rowlock.testing.databases import ConnectionDatabase, Engines, handler_pool_of, make_databases
 from rowlock.testing.finding import EnqueuedJob
 from rowlock.testing.work import RunningAttempts
 from rowlock.worker.worker import Worker
@@ -478,7 +478,7 @@ class TestApp:
                 worker.restrict(name, [consumer])
 
     def _worker(self, view: CaseAppView, *, largest_lease: bool) -> Worker:
-        return Worker(view, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
+        return Worker(view, jitter=lambda: 0.0, largest_lease=largest_lease, handler_pool=handler_pool_of)
 
     def _keep_failures(self) -> None:
         for error, context in self._running_attempts.pop_failures():

@@ -29,7 +29,7 @@ from rowlock.model.settings.settings import Settings, tenant_schemas
 from rowlock.store import schema
 from rowlock.store.connections import engines
 from rowlock.store.connections.database import Arguments, Database, StoreFunction
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import PoolRules
 from rowlock.store.connections.sqlite_writer import Kind
@@ -43,7 +43,7 @@ from rowlock.store.driver_errors import translated
 from rowlock.store.migrations import migrate, new_id, verify
 from rowlock.store.qualify import qualifying
 from rowlock.store.types import Clock
-from rowlock.testing.transactions import CaseHandlers
+from rowlock.testing.transactions import CaseHandlerPool
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -256,9 +256,9 @@ class ConnectionDatabase(Database):
             self._case.rollback()
 
 
-def handlers_of(db: Database, size: int) -> Handlers:
+def handler_pool_of(db: Database, size: int) -> HandlerPool:
     """Return the pool of handler transactions. With `TestApp(connection=…)`, they are savepoints."""
-    return CaseHandlers(db, db.connection) if isinstance(db, ConnectionDatabase) else Handlers(db, size)
+    return CaseHandlerPool(db, db.connection) if isinstance(db, ConnectionDatabase) else HandlerPool(db, size)
 
 
 def make_databases(

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from rowlock.errors import ArgumentError, KitError
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.handler_transaction import INITIAL_STATE, HandlerTransaction
 from rowlock.store.protocols import PooledSource
 from rowlock.store.qualify import qualifying
@@ -53,7 +53,7 @@ class CaseTransaction(HandlerTransaction):
         self.sync.info.pop(INITIAL_STATE, None)
 
 
-class CaseHandlers(Handlers):
+class CaseHandlerPool(HandlerPool):
     """Gives every handler a savepoint on the test's one connection."""
 
     def __init__(self, db: Database, conn: Connection) -> None:

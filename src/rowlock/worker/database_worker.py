@@ -113,10 +113,10 @@ class DatabaseWorker:
         self.doubts = [each.doubts for each in claimers if isinstance(each, LeaseClaimer) and each.doubts]
 
     def _transaction_slots(self) -> TransactionSlots:
-        handlers = self._group.handlers(self.db)
+        handler_pool = self._group.handler_pool(self.db)
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
-        beat = self._beat("handlers", float("inf")) if handlers.size else LoopHeartbeat("handlers")
-        return TransactionSlots(self.db, ServiceHealth(self.outage, beat), handlers)
+        beat = self._beat("handlers", float("inf")) if handler_pool.size else LoopHeartbeat("handlers")
+        return TransactionSlots(self.db, ServiceHealth(self.outage, beat), handler_pool)
 
     def _serve_consumer(self, consumer: Consumer, sizes: Mapping[str, int]) -> None:
         services = consumer.services(sizes, self._resources, self._handling, self._health)
@@ -149,7 +149,7 @@ class DatabaseWorker:
         table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues
         settler = Settler(db, health("settler"), table)
         settler.on_written = self._on_written
-        hooks = JobHooks(self._attachments, on_limit_freed=self._freed, handlers=self._handling.handlers)
+        hooks = JobHooks(self._attachments, on_limit_freed=self._freed, handler_pool=self._handling.handler_pool)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
             writer = None

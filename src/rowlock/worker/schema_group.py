@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.lines import Line
 from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.worker.claim.slot_pool import SlotPool
@@ -31,11 +31,11 @@ class SchemaGroup:
         registry: JobRegistry,
         queues: Mapping[str, int],
         tenants: Mapping[str, Preparation | None],
-        handlers: Callable[[Database, int], Handlers],
+        handler_pool: Callable[[Database, int], HandlerPool],
     ) -> None:
         self._db = db = registry.db
-        self._create_handlers = handlers
-        self._handlers = handlers(db, db.for_handlers)
+        self._create_handler_pool = handler_pool
+        self._handler_pool = handler_pool(db, db.for_handlers)
         modules = sorted({job._definition.site.module for job in registry.jobs if job.executor == "process"})
         self.processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
         self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
@@ -56,10 +56,10 @@ class SchemaGroup:
         """Returns whether the main schema's poll is late."""
         self.pollers: list[TenantPoller] = []
 
-    def handlers(self, db: Database) -> Handlers:
+    def handler_pool(self, db: Database) -> HandlerPool:
         """Return the connections for the transactional handlers of a schema."""
         if isinstance(db, TenantDatabase):
-            return self._handlers.shared_with(db)
+            return self._handler_pool.shared_with(db)
         if db is self._db:
-            return self._handlers
-        return self._create_handlers(db, db.for_handlers)  # in the test kit, a schema can be a separate database
+            return self._handler_pool
+        return self._create_handler_pool(db, db.for_handlers)  # in the test kit, a schema can be a separate database

@@ -13,7 +13,7 @@ from rowlock.errors import StartRefused
 from rowlock.model.log import log
 from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database, Use
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.lines import Line, in_line
 from rowlock.store.jobs import limited
 from rowlock.worker.attempts import log_fields, stray_tasks
@@ -54,7 +54,7 @@ class Worker:
     """Serves the jobs of `app` on the running loop.
 
     `queues` names the queues to serve, None for all. `jitter` returns a random number in 0..1 for each retry.
-    `largest_lease` gives every record a lease of `job.lease_max_ms`. `handlers` creates the connection pool for
+    `largest_lease` gives every record a lease of `job.lease_max_ms`. `handler_pool` creates the connection pool for
     transactional handlers, and `threads` the thread pool. With a `host`, the worker serves only that host's jobs and
     queues. Raises `StartRefused` for an invalid configuration.
     """
@@ -66,13 +66,13 @@ class Worker:
         queues: Collection[str] | None = None,
         jitter: Callable[[], float] = random.random,
         largest_lease: bool = False,
-        handlers: Callable[[Database, int], Handlers] = Handlers,
+        handler_pool: Callable[[Database, int], HandlerPool] = HandlerPool,
         threads: Callable[[asyncio.AbstractEventLoop, int], Threads] = Threads,
         host: Host | None = None,
     ) -> None:
         self._app = app
         self._jitter = jitter
-        self._handlers = handlers
+        self._handler_pool = handler_pool
         self._threads = threads
         self.host = host
         self.command = command = None if host is None else host.command
@@ -289,7 +289,7 @@ class Worker:
         log_fields.install()
 
         groups = {
-            name: SchemaGroup(app, resources, self.jobs[name], queues[name], tenants, self._handlers)
+            name: SchemaGroup(app, resources, self.jobs[name], queues[name], tenants, self._handler_pool)
             for name, tenants in self._tenants_by_database(names, is_drain=slots is not None).items()
         }
         self.database_workers = [

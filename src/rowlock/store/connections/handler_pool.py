@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rowlock.store.protocols import PooledSource
 
 
-class Handlers:
+class HandlerPool:
     """A pool of `size` connections. More are opened when needed, and closed when idle."""
 
     def __init__(self, db: Database, size: int) -> None:
@@ -34,9 +34,9 @@ class Handlers:
         self._engine: Engine | None = None
         self._async_engine: AsyncEngine | None = None
 
-    def shared_with(self, db: Database) -> Handlers:
+    def shared_with(self, db: Database) -> HandlerPool:
         """Return a view of this pool for another schema of its database."""
-        return _SharedHandlers(db, self)
+        return _SharedHandlerPool(db, self)
 
     def open(
         self, source: PooledSource | None, hold_s: float | None = None
@@ -130,10 +130,10 @@ class Handlers:
         return self._async_engine
 
 
-class _SharedHandlers(Handlers):
-    """A tenant schema's view of another `Handlers` pool, whose connections it shares."""
+class _SharedHandlerPool(HandlerPool):
+    """A tenant schema's view of another `HandlerPool`, whose connections it shares."""
 
-    def __init__(self, db: Database, pool: Handlers) -> None:
+    def __init__(self, db: Database, pool: HandlerPool) -> None:
         super().__init__(db, pool.size)
         self._pool = pool
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from rowlock.model.context import Context, ContextBackend
     from rowlock.store.connections.database import Database
-    from rowlock.store.connections.handler_pool import Handlers
+    from rowlock.store.connections.handler_pool import HandlerPool
     from rowlock.store.connections.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
 
@@ -39,7 +39,7 @@ class RunningJob:
     db: Database
     record: Claimed
     context: Context
-    handlers: Handlers
+    handler_pool: HandlerPool
     """The connections for transactions."""
     origin: object
     """The handler's own task, or else its thread."""

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from time import monotonic
 
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.file_lock import FileLock
 from rowlock.store.protocols import PooledSource
@@ -30,10 +30,10 @@ MAX_SKIP_S = 0.25
 class TransactionSlots:
     """The connections of all transactional handlers of one database."""
 
-    def __init__(self, db: Database, health: ServiceHealth, handlers: Handlers) -> None:
+    def __init__(self, db: Database, health: ServiceHealth, handler_pool: HandlerPool) -> None:
         self.health = health
         health.record_idle()
-        self.handlers = handlers
+        self.handler_pool = handler_pool
         path = db.handler_lock_file()
         self._file_lock = None if path is None else FileLock(path)
 
@@ -49,7 +49,7 @@ class TransactionSlots:
         """Close the connections, except those that running handlers use."""
         if self._file_lock is not None:
             self._file_lock.release()
-        await self.handlers.aclose()
+        await self.handler_pool.aclose()
 
 
 class PooledTransactions:
@@ -57,16 +57,16 @@ class PooledTransactions:
 
     def __init__(self, handling: TransactionSlots, source: PooledSource) -> None:
         self.health = handling.health
-        self._handlers = handling.handlers
+        self._handler_pool = handling.handler_pool
         self._source = source
 
     def open(self, attempt: Attempt) -> AbstractContextManager[HandlerTransaction]:
         """Begin the transaction of a sync handler, on its thread."""
-        return self._handlers.open(self._source, attempt.deadline.timeout_s)
+        return self._handler_pool.open(self._source, attempt.deadline.timeout_s)
 
     def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
         """Begin the transaction of an async handler."""
-        return self._handlers.aopen(self._source, timeout_s, attempt.deadline.timeout_s)
+        return self._handler_pool.aopen(self._source, timeout_s, attempt.deadline.timeout_s)
 
 
 class WriterSlot:

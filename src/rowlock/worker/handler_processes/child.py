@@ -63,10 +63,10 @@ def main(number: int) -> None:
     # systemd signals every process of a service. The worker decides how long the handler may go on.
     ignore_signal(signal.SIGTERM)
     ignore_signal(signal.SIGINT)
-    Handlers(worker).serve()
+    HandlerLoop(worker).serve()
 
 
-class Handlers:
+class HandlerLoop:
     """The loop of this process. It runs handlers on the main thread, because some libraries need that."""
 
     def __init__(self, worker: socket.socket) -> None:
@@ -196,7 +196,7 @@ class _ProcessAttempt(ContextBackend[HandlerTransaction]):
         self._forward(self, fact)
 
 
-_one_connection = partial(handler_pool.Handlers, size=1)
+_one_connection = partial(handler_pool.HandlerPool, size=1)
 
 
 class _ToWorker(QueueHandler):

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 from rowlock.model.attachments import Attachment
 from rowlock.store.attachments import save_if_current
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.feature import Attached
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed
@@ -96,5 +96,5 @@ class JobHooks:
     """
     on_limit_freed: Callable[[], None] = lambda: None
     """Called when a job with a lock or a limit is settled."""
-    handlers: Handlers | None = None
+    handler_pool: HandlerPool | None = None
     """The connections for the transactions of steps."""

@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.sql.lock_session import (
 from rowlock.model.settlement import Settlement
 from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.connections import engines
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.driver.interrupts import cancellable, close_briefly
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.attempt import Attempt
@@ -81,13 +81,13 @@ class Session:
 
 
 async def opened(
-    threads: Threads, handlers: Handlers, form: LockSource, timeout_s: float, *, is_async: bool
+    threads: Threads, handler_pool: HandlerPool, form: LockSource, timeout_s: float, *, is_async: bool
 ) -> Session:
     """Open a new session. Raises database errors, and `TimeoutError` after `timeout_s`."""
     if is_async:
-        return Session(threads, await aopen_lock_session(handlers, form, timeout_s))
-    async with handlers.db.within(timeout_s):
-        held = await ThreadCall(threads, lambda: open_lock_session(handlers, form), unwanted=_discard_sync)
+        return Session(threads, await aopen_lock_session(handler_pool, form, timeout_s))
+    async with handler_pool.db.within(timeout_s):
+        held = await ThreadCall(threads, lambda: open_lock_session(handler_pool, form), unwanted=_discard_sync)
     return Session(threads, held)
 
 
@@ -99,20 +99,20 @@ def working(held: LockSession) -> Generator[LockSession]:
 
 
 @asynccontextmanager
-async def aworking(held: LockSession, handlers: Handlers, timeout_s: float) -> AsyncGenerator[LockSession]:
+async def aworking(held: LockSession, handler_pool: HandlerPool, timeout_s: float) -> AsyncGenerator[LockSession]:
     """Begin an async handler's transaction on the connection that holds its record."""
     conn = held.aconnection
     assert conn is not None
     context = held.working()
     try:
         with held.using():
-            async with handlers.db.within(timeout_s):
+            async with handler_pool.db.within(timeout_s):
                 await cancellable(conn.run_sync(lambda _: context.__enter__()))
             try:
                 yield held
             finally:
                 try:
-                    async with handlers.db.within(timeout_s):
+                    async with handler_pool.db.within(timeout_s):
                         await cancellable(conn.run_sync(lambda _: context.__exit__(None, None, None)))
                 except TimeoutError:  # keep the handler's outcome, and discard the connection
                     held.broken = True

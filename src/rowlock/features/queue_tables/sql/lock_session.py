@@ -23,7 +23,7 @@ from rowlock.model.log import log
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.store.connections import engines
 from rowlock.store.connections.engines import is_cut
-from rowlock.store.connections.handler_pool import Handlers
+from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.driver_errors import is_outage, translated
@@ -325,7 +325,7 @@ class LockSession(HandlerTransaction):
         start_log.undo_starts(self.sync, self.source, [each.id for each in settlements if each.state is State.PENDING])
 
 
-def open_lock_session(pool: Handlers, form: LockSource) -> LockSession:
+def open_lock_session(pool: HandlerPool, form: LockSource) -> LockSession:
     """Return a session that can hold records, for sync handlers. Call it on a thread that may wait."""
     with translated(pool.db):
         held = LockSession(pool.db, form, pool.sync_engine().connect())
@@ -338,7 +338,7 @@ def open_lock_session(pool: Handlers, form: LockSource) -> LockSession:
     return held
 
 
-async def aopen_lock_session(pool: Handlers, form: LockSource, timeout_s: float) -> LockSession:
+async def aopen_lock_session(pool: HandlerPool, form: LockSource, timeout_s: float) -> LockSession:
     """Return a session that can hold records, for async handlers. Raises TimeoutError after `timeout_s`."""
     async with pool.db.within(timeout_s):
         with translated(pool.db):
