@@ -9,13 +9,13 @@ from contextlib import closing
 from bench.places import Place
 from rowlock import App
 from rowlock.store.jobs.claim import claim, peek
-from rowlock.store.types import Source, VersionSet
+from rowlock.store.types import ClaimScope, VersionSet
 
 
 def measure(place: Place, polls: int) -> tuple[float, float]:
     """Return the median milliseconds of each, including the server's time. They are polled in turn."""
     sources = [
-        Source("default", VersionSet({(f"job{n}", f"{n:064x}"): 60_000 for n in range(declared)}), "bench")
+        ClaimScope("default", VersionSet({(f"job{n}", f"{n:064x}"): 60_000 for n in range(declared)}), "bench")
         for declared in (1, 200)
     ]
     took: tuple[list[float], list[float]] = ([], [])

@@ -22,7 +22,7 @@ from rowlock.cli import main
 from rowlock.features.retention import sweeper
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.jobs import bookmarks
-from rowlock.store.types import ClaimResult, Source
+from rowlock.store.types import ClaimResult, ClaimScope
 
 
 def follow(path: Path, aims: Aims) -> None:
@@ -41,9 +41,9 @@ def follow(path: Path, aims: Aims) -> None:
 def log_claims_from_bookmarks(log: EffectsLog) -> None:
     claim = PostgreSQL.claim
 
-    def claim_and_log(self: PostgreSQL, conn: Any, db: Any, source: Source, *rest: Any) -> ClaimResult:
-        result = claim(self, conn, db, source, *rest)
-        priorities = {each.priority for each in source.bookmarks}
+    def claim_and_log(self: PostgreSQL, conn: Any, db: Any, scope: ClaimScope, *rest: Any) -> ClaimResult:
+        result = claim(self, conn, db, scope, *rest)
+        priorities = {each.priority for each in scope.bookmarks}
         if jobs := sum(record.priority in priorities for record in result.claimed):
             log.write("bookmarked", jobs=jobs)
         return result

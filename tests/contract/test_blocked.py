@@ -14,7 +14,7 @@ from rowlock.store import schema
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.known_jobs import block_unknown, unknown_versions
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
-from rowlock.store.types import JobVersion, Source, VersionSet
+from rowlock.store.types import ClaimScope, JobVersion, VersionSet
 from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
 from support.databases import Database
@@ -217,7 +217,7 @@ def test_a_worker_claims_only_job_versions_that_it_knows(migrated_database: Data
         assert not jobs.peek().due
         assert {(row.state, row.attempt) for row in jobs.rows([*theirs, *crossed])} == {("pending", 0)}
         # The new worker knows ("a", new) and ("b", FINGERPRINT), as pairs: not every name with every input.
-        known = Source("default", VersionSet({("a", new): 60_000, ("b", FINGERPRINT): 60_000}), "new:1")
+        known = ClaimScope("default", VersionSet({("a", new): 60_000, ("b", FINGERPRINT): 60_000}), "new:1")
         jobs.add(5, job="c", fingerprint=new)
         taken: list[Any] = []
         while batch := jobs.db.run(claim, known, 100):

@@ -47,7 +47,7 @@ class Queue:
 
     def __init__(self, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
         self.table = table
-        self.leases = JobLeases(table.source())
+        self.leases = JobLeases(table.scope())
         self.seconds = 0.0
         monkeypatch.setattr(bookmarks, "monotonic", lambda: self.seconds)
         monkeypatch.setattr("rowlock.store.jobs.version_sets.CHECK_EVERY_S", 3_600)  # that check reads from the front

@@ -425,7 +425,7 @@ def test_capacity_belongs_to_a_lock_or_to_a_limit_and_its_value(table: JobTable)
     # contract: F1, F2, F3
     def starts(**columns: str) -> bool:
         first, _ = table.add(2, wait_key=LIMITED, **columns)
-        return first in [each.id for each in table.db.run(limited.claim, table.source(), 9, SuspectPolicy.ALL)]
+        return first in [each.id for each in table.db.run(limited.claim, table.scope(), 9, SuspectPolicy.ALL)]
 
     table.db.run(limits.declare, [read_limit(name, 1, None, None, "{n}") for name in ("a", "aa")])
     table.db.run(limits.declare, [read_limit(name, None, 1, "1h", "{n}") for name in ("r", "rr")])
@@ -436,7 +436,7 @@ def test_capacity_belongs_to_a_lock_or_to_a_limit_and_its_value(table: JobTable)
     assert {each.name: each.running for each in table.db.run(limits.list_)} == {"a": 3, "aa": 1, "r": 2, "rr": 1}
 
     table.db.run(limits.declare, [read_limit("r", None, 1, "2h", "{n}")])  # another length starts another window
-    started = table.db.run(limited.claim, table.source(), 9, SuspectPolicy.ALL)
+    started = table.db.run(limited.claim, table.scope(), 9, SuspectPolicy.ALL)
     assert sorted(table.row(each.id).limit_name for each in started) == ["r:1", "r:2"]
 
 

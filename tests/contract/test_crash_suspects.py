@@ -57,7 +57,7 @@ class Handler:
 
 def crash(live: Live, queue: str = "default") -> None:
     """Claim all jobs of the queue for a worker that dies."""
-    for record in live.store.run(claim, JobRegistry(live.app, live.store).source(queue), 10):
+    for record in live.store.run(claim, JobRegistry(live.app, live.store).scope(queue), 10):
         live.change(record.id, lease_expires_at=PAST)
     assert live.store.run(rescue)
 

@@ -185,7 +185,7 @@ async def test_jobs_restart_after_a_crash_as_is_said(shop: Shop, crashes: int) -
     # contract: H4, C5
     jobs = shop.work.enqueue_many(["slow 1", "slow 2", "slow 3"])
     for _ in range(crashes):
-        for record in shop.store.run(claim, JobRegistry(shop.app, shop.store).source("default"), 3):
+        for record in shop.store.run(claim, JobRegistry(shop.app, shop.store).scope("default"), 3):
             shop.change(record.id, lease_expires_at=PAST)
         shop.store.run(rescue)
     shop.pretend_a_busy_worker(*jobs)

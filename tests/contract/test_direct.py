@@ -65,14 +65,14 @@ async def test_the_frequent_statements_skip_sqlalchemys_execution(
     # contract: C7
     if citus_mode:
         pytest.skip("Citus has statements of its own, which go through SQLAlchemy")
-    db, source, (first, second, third) = table.db, table.source(), table.running(3)
+    db, scope, (first, second, third) = table.db, table.scope(), table.running(3)
     pending = table.add(2)
-    await db.aread(peek, source)
+    await db.aread(peek, scope)
     ping.enqueue()
     executed.clear()
     assert ping.enqueue().created
-    assert (await db.aread(peek, source)).due
-    claimed, settled = await db.arun(settle_and_claim, source, 2, SuspectPolicy.ALL, [success(*first[:2])])
+    assert (await db.aread(peek, scope)).due
+    claimed, settled = await db.arun(settle_and_claim, scope, 2, SuspectPolicy.ALL, [success(*first[:2])])
     assert ([record.id for record in claimed], settled) == (pending, {first.id})
     assert await db.arun(settle, [success(*second[:2])]) == ["settled"]
     assert db.run(renew, [third]).renewed == {third.id}
@@ -144,7 +144,7 @@ async def test_a_claim_takes_two_round_trips(
 ) -> None:
     # contract: L6
     monkeypatch.setattr("rowlock.store.connections.pool.IDLE_BEFORE_CHECK", 3600)  # a check is a round trip, too
-    source = table.source()
+    scope = table.scope()
     target: Any = proxy.url
     if given == "URL for PyMySQL":
         target += ("&" if "?" in target else "?") + "read_timeout=30"
@@ -157,11 +157,11 @@ async def test_a_claim_takes_two_round_trips(
 
     async def round_trips(function: Callable[..., Any], *args: Any) -> tuple[int, Any]:
         before = proxy.requests
-        result = await db.arun(function, source, *args)
+        result = await db.arun(function, scope, *args)
         return proxy.requests - before, result
 
     async with opened(target, clock=table.db.clock) as db:
-        await db.arun(settle_and_claim, source, 4, SuspectPolicy.ONE, [])  # connects, and stores the version set
+        await db.arun(settle_and_claim, scope, 4, SuspectPolicy.ONE, [])  # connects, and stores the version set
         table.add(1)
         assert (await round_trips(peek))[0] == 1
         trips, (claimed, _) = await round_trips(settle_and_claim, 4, SuspectPolicy.ONE, [])
@@ -191,7 +191,7 @@ async def test_a_listener_sees_a_script_and_a_failure_undoes_it(table: JobTable)
     with statements(db.async_engine().sync_engine) as sent:
         with pytest.raises(sa.exc.DBAPIError, match="no_such_column"):
             await db.arun(fail_halfway)
-        claimed, _ = await db.arun(settle_and_claim, table.source(), 1, SuspectPolicy.ONE, [])
+        claimed, _ = await db.arun(settle_and_claim, table.scope(), 1, SuspectPolicy.ONE, [])
     await db.aclose()
     assert [(record.id, record.priority) for record in claimed] == [(id_, 100)]
     assert sent[-1].startswith("UPDATE")
@@ -218,7 +218,7 @@ async def test_a_claim_works_where_several_statements_are_refused(table: JobTabl
     with closing(engine.raw_connection()) as raw, pytest.raises(Exception, match=r"(?i)syntax"):
         raw.cursor().execute("DO 1; DO 2")
     async with opened(engine, clock=table.db.clock) as db:
-        claimed, settled = await db.arun(settle_and_claim, table.source(), 2, SuspectPolicy.ONE, [success(*held[:2])])
+        claimed, settled = await db.arun(settle_and_claim, table.scope(), 2, SuspectPolicy.ONE, [success(*held[:2])])
     assert ([record.id for record in claimed], settled) == (pending, {held.id})
     assert table.states() == ["succeeded", "running", "running"]
 

@@ -58,7 +58,7 @@ def wait_list(table: JobTable, limit: str, queue: str = "default", opens_at: dat
 
 @pytest.mark.sql
 def test_a_poll_waits_for_the_earliest_job_or_wait_list(table: JobTable) -> None:  # contract: K3
-    leases = JobLeases(table.source())
+    leases = JobLeases(table.scope())
     for priority, hours in enumerate(HOURS):
         table.add(priority=priority, run_at=NOON + hours * HOUR)
     table.add(**wait_list(table, "late", opens_at=NOON + 5 * HOUR))

@@ -9,7 +9,7 @@ from sqlalchemy.engine import make_url
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.types import Source
+from rowlock.store.types import ClaimScope
 from support.databases import Database
 
 LIMITED = {
@@ -32,7 +32,7 @@ LIMIT = {"postgresql": "{0}sUTC10", "mariadb": "{0} {0} 259200", "mysql": "{0}"}
 async def test_idle_session_timeouts_release_no_lock(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))
-    handler_pool, jobs = HandlerPool(db, 1), JobLeases(Source("default", (), "test"))
+    handler_pool, jobs = HandlerPool(db, 1), JobLeases(ClaimScope("default", (), "test"))
     try:
         with db.engine().connect() as connection:
             assert connection.execute(sa.text(LOOK[dialect])).scalar_one() != LONG[dialect]

@@ -124,7 +124,7 @@ def test_a_lease_expires_by_the_test_clock(news: News, opened: Opened) -> None:
     with opened(leases="declared") as t:
         publish.enqueue(Article(1))
         db = t._test_databases["default"]
-        assert len(db.run(claim, JobRegistry(news.app, db).source("default"), 1)) == 1  # by a worker that dies now
+        assert len(db.run(claim, JobRegistry(news.app, db).scope("default"), 1)) == 1  # by a worker that dies now
         assert t.drain() == 0
         t.advance(seconds=59)
         assert t.drain() == 0

@@ -58,7 +58,7 @@ def table(migrated_database: Database) -> Iterator[JobTable]:
 
 def take(table: JobTable, limit: int = 1) -> list[int]:
     """Claim records with locks, as one more worker would; return their ids."""
-    return [record.id for record in table.another().run(limited.claim, table.source(), limit, SuspectPolicy.ALL)]
+    return [record.id for record in table.another().run(limited.claim, table.scope(), limit, SuspectPolicy.ALL)]
 
 
 def with_locks(table: JobTable, *locks: str, **columns: Any) -> list[int]:
@@ -275,7 +275,7 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
 
     monkeypatch.setattr(leases, "claim", fails)
     [locked] = with_locks(table, "a")
-    source = leases.JobLeases(table.source())
+    source = leases.JobLeases(table.scope())
     skip = Skip(limited=True, ticket=(ticket := ClaimTicket()))
     assert [record.id for record in table.db.run(source.claim, 5, skip)] == [locked]
     assert (ticket.is_limited, ticket.is_partial) == (False, True)  # so the worker searches for the second commit
@@ -333,7 +333,7 @@ def test_empty_wait_lists_of_unknown_jobs_are_deleted(case: TestApp, jobs: JobGr
 
 def poll(table: JobTable, queue: str) -> list[int]:
     """Do one round of the queue's worker."""
-    source = leases.JobLeases(table.source(queue))
+    source = leases.JobLeases(table.scope(queue))
     due = table.db.run(source.peek).due
     return [record.id for record in table.db.run(source.claim, 2, Skip(limited=True))] if due else []
 
@@ -452,7 +452,7 @@ def test_only_one_claim_waits_for_a_frozen_worker(table: JobTable, database: Dat
     # contract: F1, F5
     [locked] = with_locks(table, "a")
     plain = table.add(3)
-    source, other = leases.JobLeases(table.source()), table.another()
+    source, other = leases.JobLeases(table.scope()), table.another()
     patient = Store("default", database.url, wait_ms=1_000)
     with closing(patient), other.engine().connect() as connection, other.limit_lock(connection):
         patient.limit_lock, waits = Mock(wraps=patient.limit_lock), []
@@ -467,7 +467,7 @@ def test_through_a_pooler_a_held_limit_lock_stops_no_plain_job(table: JobTable, 
     # contract: F5
     with_locks(table, "a")
     plain = table.add()
-    source, other = leases.JobLeases(table.source()), table.another()
+    source, other = leases.JobLeases(table.scope()), table.another()
     pooled = Store("default", database.url, clock=table.db.clock, wait_ms=50, pooler=True)
     with closing(pooled), other.engine().connect() as connection, other.transaction(connection):
         other.take_limit_lock(connection)
@@ -478,7 +478,7 @@ def test_through_a_pooler_a_held_limit_lock_stops_no_plain_job(table: JobTable, 
 
 def test_no_wait_list_starves(table: JobTable) -> None:
     # contract: F1, C2
-    source, best = table.source(), table.now() - timedelta(hours=1)
+    source, best = table.scope(), table.now() - timedelta(hours=1)
     ids = []
     for n in range(100):
         line = wait_list_of(source.queue, "a", FINGERPRINT, str(n), None)._asdict() | {"queue": source.queue}

@@ -62,7 +62,7 @@ from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.jobs.renew import reclaim, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.jobs.transitions import Transition
-from rowlock.store.types import JobVersion, LeaseRef, Source, VersionSet
+from rowlock.store.types import ClaimScope, JobVersion, LeaseRef, VersionSet
 from support.databases import Database
 from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, DEADLINE, MS, Model, Record
@@ -238,8 +238,8 @@ class Machine(RuleBasedStateMachine):
 
     @rule(known=st.sampled_from(["a", "b", "ab"]), limit=st.integers(1, 4))
     def claim(self, known: str, limit: int) -> None:
-        source = Source("default", VersionSet({(job, FINGERPRINT): LEASES[job] for job in known}), "tester:1")
-        claimed = self.db.run(claim, source, limit)
+        scope = ClaimScope("default", VersionSet({(job, FINGERPRINT): LEASES[job] for job in known}), "tester:1")
+        claimed = self.db.run(claim, scope, limit)
         wanted = self.model.claimable(known)[:limit]
         if self.model.locked:  # rows that others hold may stand in for some: fewer, never in another order
             assert bool(claimed) is bool(wanted)

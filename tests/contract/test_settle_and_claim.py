@@ -39,7 +39,7 @@ def test_one_commit_claims_and_settles_only_what_is_held(migrated_database: Data
         jobs.peek()
         with statements(jobs.db.engine()) as sent:
             claimed, settled = jobs.db.run(
-                settle_and_claim, jobs.source(), 2, SuspectPolicy.ONE, [success(*pair) for pair in pairs]
+                settle_and_claim, jobs.scope(), 2, SuspectPolicy.ONE, [success(*pair) for pair in pairs]
             )
         assert ([record.id for record in claimed], settled) == (pending[:2], {held.id})
         assert jobs.states()[:4] == ["succeeded", "running", "running", "running"]
@@ -138,7 +138,7 @@ def test_a_lease_that_expires_during_the_claim_is_not_settled(
     monkeypatch.setattr(mysql_claim, "run_all", expire_before_the_commit)
     with JobTable(migrated_database, real_time=True) as jobs:
         [held] = jobs.running()
-        assert jobs.db.run(settle_and_claim, jobs.source(), 1, SuspectPolicy.ONE, [success(*held[:2])]).settled == set()
+        assert jobs.db.run(settle_and_claim, jobs.scope(), 1, SuspectPolicy.ONE, [success(*held[:2])]).settled == set()
         assert jobs.states() == ["running"]
 
 
@@ -149,7 +149,7 @@ def test_a_claim_skips_the_settlement_of_a_locked_row(table: JobTable, database:
     with Blocker(database) as other:
         other.lock_row("rowlock_job", id=locked.id)
         successes = [success(*each[:2]) for each in (locked, free)]
-        claimed, settled = table.db.run(settle_and_claim, table.source(), 1, SuspectPolicy.ONE, successes)
+        claimed, settled = table.db.run(settle_and_claim, table.scope(), 1, SuspectPolicy.ONE, successes)
     assert ([record.id for record in claimed], settled) == (pending, {free.id})
 
 
@@ -165,15 +165,15 @@ def test_a_claim_skips_the_settlement_of_a_job_whose_key_is_locked(migrated_data
                 " VALUES ('a', 'f', '{}', 'locked', 'default', 1, 'pending', NOW(), 0, 1, 1, NOW())"
             )
         successes = [success(*each[:2]) for each in (locked, free)]
-        assert locked.id not in jobs.db.run(settle_and_claim, jobs.source(), 1, SuspectPolicy.ONE, successes).settled
+        assert locked.id not in jobs.db.run(settle_and_claim, jobs.scope(), 1, SuspectPolicy.ONE, successes).settled
         assert jobs.db.run(settle, [successes[0], success(*third[:2])]) == [SettleResult.BUSY, SettleResult.SETTLED]
         other.rollback()
-        assert jobs.db.run(settle_and_claim, jobs.source(), 1, SuspectPolicy.ONE, successes[:1]).settled == {locked.id}
+        assert jobs.db.run(settle_and_claim, jobs.scope(), 1, SuspectPolicy.ONE, successes[:1]).settled == {locked.id}
 
 
 @pytest.mark.databases("sqlite", "mariadb", "mysql", reason="L6: PostgreSQL leaves the rest to the next claim")
 def test_suspects_in_front_do_not_shorten_a_claim(table: JobTable) -> None:
     # contract: L6
     suspects, others = table.add(2, attempt=1, suspicion=1), table.add(3)
-    claimed, _ = table.db.run(settle_and_claim, table.source(), 2, SuspectPolicy.ONE, [])
+    claimed, _ = table.db.run(settle_and_claim, table.scope(), 2, SuspectPolicy.ONE, [])
     assert [record.id for record in claimed] == [suspects[0], others[0]]

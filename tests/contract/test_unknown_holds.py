@@ -55,7 +55,7 @@ def test_a_worker_leaves_it_alone(table: JobTable) -> None:  # contract: S1
 
 
 def test_a_claim_skips_a_job_that_was_held_after_it_was_chosen(table: JobTable) -> None:  # contract: S1
-    ids, source = table.add(2), table.source()
+    ids, scope = table.add(2), table.scope()
     [first] = table.claim()  # stores the worker's versions
     ids = [id for id in [*ids, *table.add()] if id != first.id]
     table.change(ids[0], **HELD)
@@ -63,7 +63,7 @@ def test_a_claim_skips_a_job_that_was_held_after_it_was_chosen(table: JobTable) 
 
     def take(conn: Any, db: Any) -> list[int]:
         with db.transaction(conn):
-            return [each.id for each in db.dialect.take(conn, db, source, chosen, 2)]
+            return [each.id for each in db.dialect.take(conn, db, scope, chosen, 2)]
 
     assert table.db.run(take) == ids[1:]
 

@@ -180,7 +180,7 @@ BUGS: list[Mutant] = [
             "self.reserve(each.queue, each.lock, each.limit)",
             "self.reserve(each.queue, each.lock if queue in (None, each.queue) else None, each.limit)",
         ),
-        Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, source.queue)"),
+        Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, scope.queue)"),
     ),
     bug(
         "ordered lock: claims ignore the order",
@@ -259,7 +259,7 @@ BUGS: list[Mutant] = [
             "in in_work(conn, db):",
             "in (each for each in in_work(conn, db) if queue in (None, each.queue)):",
         ),
-        Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, source.queue)"),
+        Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, scope.queue)"),
     ),
     bug(
         "backoff: there is none",

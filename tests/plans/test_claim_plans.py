@@ -46,7 +46,7 @@ def crowd(jobs: JobTable, queue: str, kind: str) -> None:
         jobs.add(CROWD, **front, run_at=NOON + timedelta(days=1))
     elif kind == "locked":
         jobs.add(CROWD, **front, wait_key=LIMITED, lock_name=queue)
-        source = JobLeases(jobs.source(queue, jobs=NAMES))
+        source = JobLeases(jobs.scope(queue, jobs=NAMES))
         while jobs.db.run(source.peek).due:
             jobs.db.run(source.claim, 4, Skip(limited=True))
 
@@ -56,7 +56,7 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
     # contract: S5, S7, C2
     costs = []
     for queue, names in (("one", NAMES[:1]), ("all", NAMES)):
-        source = JobLeases(jobs.source(queue, jobs=names))
+        source = JobLeases(jobs.scope(queue, jobs=names))
         crowd(jobs, queue, in_front)
         jobs.db.run(source.peek)  # stores the version set
         jobs.db.skip_wait_lists_until.clear()
@@ -76,7 +76,7 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
 @pytest.mark.parametrize("analyzed", [False, True])
 def test_a_backlog_of_unknown_jobs_costs_nothing(jobs: JobTable, analyzed: bool) -> None:
     # contract: S5, S7, C2
-    source, later = JobLeases(jobs.source(jobs=NAMES)), NOON + timedelta(days=1)
+    source, later = JobLeases(jobs.scope(jobs=NAMES)), NOON + timedelta(days=1)
     jobs.db.run(source.peek)
     for other in ({"job": "unknown"}, {"job": "job0", "fingerprint": "new"}, {"job": "unknown", "wait_key": LIMITED}):
         jobs.add(CROWD, priority=5, **other)
@@ -101,7 +101,7 @@ def test_a_backlog_of_unknown_jobs_costs_nothing(jobs: JobTable, analyzed: bool)
     assert (poll.answer.due, poll.answer.limited) == (True, True)
     claims = [cost(jobs, source.claim, 3, Skip())[0], cost(jobs, source.claim, 3, Skip(limited=True))[0]]
     assert [[record.id for record in each.answer] for each in claims] == [[first, second, third], [locked, last]]
-    blocking = cost(jobs, block_unknown, {JobVersion(*each) for each in source.source.versions.lease_ms}, 3_600_000)[0]
+    blocking = cost(jobs, block_unknown, {JobVersion(*each) for each in source.scope.versions.lease_ms}, 3_600_000)[0]
     assert max(each.rows for each in (idle, poll, blocking, *claims)) <= 400, (idle, poll, blocking, claims)
 
     jobs.db.run(lambda conn, _: conn.execute(schema.pause.insert().values(queue="default", paused_at=NOON)))
@@ -129,7 +129,7 @@ def with_priorities(jobs: JobTable, priorities: range, **columns: Any) -> list[i
 
 def test_priorities_behind_the_due_jobs_cost_nothing(jobs: JobTable) -> None:
     # contract: S5, C2
-    source = JobLeases(jobs.source())
+    source = JobLeases(jobs.scope())
     jobs.db.run(source.peek)
     jobs.add(5, priority=0, run_at=NOON + timedelta(days=1))
     ids = with_priorities(jobs, range(1, 300))
@@ -157,7 +157,7 @@ def test_many_locks_behind_a_full_limit_cost_nothing(jobs: JobTable) -> None:
     [first] = jobs.add(wait_key=LIMITED, limit_name="partner")
     row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
     ids = jobs.add_rows([row | {"lock_name": f"customer:{n}"} for n in range(200)])
-    source = JobLeases(jobs.source())
+    source = JobLeases(jobs.scope())
     while jobs.db.run(source.peek).due:
         jobs.db.run(source.claim, 4, Skip(limited=True))
     assert len({row.wait_key for row in jobs.rows(ids)}) == 1

@@ -256,7 +256,7 @@ def test_cancelled_jobs_never_run_under_concurrency(jobs: JobTable) -> None:
         """Claims, and tries everything again."""
         while len(told) < len(ids) or any(row.state in {"pending", "running"} for row in jobs.rows()):
             begun = time.monotonic()
-            records = db.run(claim, jobs.source(), 7)
+            records = db.run(claim, jobs.scope(), 7)
             given.extend((begun, record.id) for record in records if not record.cancelled)
             mine = [retry(LeaseRef(record.id, record.token, 60_000)) for record in records]
             while mine:

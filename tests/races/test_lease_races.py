@@ -225,7 +225,7 @@ def test_a_wait_for_a_row_is_bounded_and_distinguished_from_an_outage(
 def drained(jobs: JobTable, db: Store, limit: int) -> list[int]:
     """Claims until nothing is pending; a claim that comes back empty before that lost a race, and goes on."""
     mine: list[int] = []
-    while batch := db.run(claim, jobs.source(jobs=("a", "b"), lease_ms=LEASE_MS), limit):
+    while batch := db.run(claim, jobs.scope(jobs=("a", "b"), lease_ms=LEASE_MS), limit):
         mine += [record.id for record in batch]
     return mine
 
@@ -255,7 +255,7 @@ def test_concurrent_rescuers_rescue_a_job_once(jobs: JobTable) -> None:
         [hold] = jobs.running(lease=timedelta(seconds=-1))
 
         def run(db: Store) -> list[Any]:
-            return db.run(rescue) + db.run(claim, jobs.source(), 1)
+            return db.run(rescue) + db.run(claim, jobs.scope(), 1)
 
         moved = [record for part in in_threads(*(lambda db=db: run(db) for db in rescuers)) for record in part]
         kinds = Counter((type(record).__name__, record.id) for record in moved)

@@ -38,14 +38,14 @@ def test_claims_under_a_limit_are_serialized(jobs: JobTable, database: Database)
 
     def slowly(conn: Connection, db: Store) -> list[Claimed]:
         with db.limit_lock(conn):
-            claimed = limited.claim(conn, db, jobs.source(), 1, SuspectPolicy.ALL)
+            claimed = limited.claim(conn, db, jobs.scope(), 1, SuspectPolicy.ALL)
             has_judged.set()
             assert may_commit.wait(BOUND)
         return claimed
 
     early = in_background(lambda: jobs.another().run(slowly))
     assert has_judged.wait(BOUND)
-    late = in_background(lambda: jobs.another().run(limited.claim, jobs.source(), 5, SuspectPolicy.ALL))
+    late = in_background(lambda: jobs.another().run(limited.claim, jobs.scope(), 5, SuspectPolicy.ALL))
     wait_for_waiters(database)
     may_commit.set()
     assert [record.id for record in early.result(BOUND)] == [first]
@@ -56,7 +56,7 @@ def test_claims_under_a_limit_are_serialized(jobs: JobTable, database: Database)
 def test_a_wait_for_the_limit_lock_is_no_part_of_the_lease(jobs: JobTable, database: Database) -> None:
     # contract: L2
     ids = jobs.add(wait_key=LIMITED, lock_name="one") + jobs.add()
-    source, holder = leases.JobLeases(jobs.source()), jobs.another()
+    source, holder = leases.JobLeases(jobs.scope()), jobs.another()
     with holder.engine().connect() as connection, holder.limit_lock(connection):
         claim = in_background(lambda: jobs.another().run(source.claim, 2, Skip(limited=True)))
         wait_for_waiters(database)

@@ -22,7 +22,7 @@ from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.claim import claim, peek
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.migrations import migrate
-from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, Source, VersionSet
+from rowlock.store.types import SYSTEM, Claimed, ClaimScope, Clock, LeaseRef, VersionSet
 from support import ready
 from support.databases import Database
 
@@ -163,22 +163,22 @@ class JobTable:
 
     # --- the store's functions -----------------------------------------------------------------------------------
 
-    def source(
+    def scope(
         self,
         queue: str = "default",
         *,
         jobs: Sequence[str] = ("a",),
         lease_ms: int = LEASE_MS,
         fingerprints: Sequence[str] = (FINGERPRINT,),
-    ) -> Source:
+    ) -> ClaimScope:
         versions = VersionSet({(job, fingerprint): lease_ms for job in jobs for fingerprint in fingerprints})
-        return Source(queue, versions, "tester:1")
+        return ClaimScope(queue, versions, "tester:1")
 
-    def claim(self, limit: int = 1, *, db: Store | None = None, **source: Any) -> list[Claimed]:
-        return (db or self.db).run(claim, self.source(**source), limit)
+    def claim(self, limit: int = 1, *, db: Store | None = None, **scope: Any) -> list[Claimed]:
+        return (db or self.db).run(claim, self.scope(**scope), limit)
 
-    def peek(self, **source: Any) -> Any:
-        return self.db.run(peek, self.source(**source))
+    def peek(self, **scope: Any) -> Any:
+        return self.db.run(peek, self.scope(**scope))
 
     def rescue(self, limit: int = 200) -> list[Any]:
         return self.db.run(rescue, limit)

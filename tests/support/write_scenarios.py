@@ -121,7 +121,7 @@ def claims_and_settlements(s: Scene) -> None:
         run = jobs.db.run
         jobs.add(2)
         [first] = jobs.claim()
-        [second] = run(settle_and_claim, jobs.source(), 1, SuspectPolicy.ALL, [success(first.id, first.token)]).claimed
+        [second] = run(settle_and_claim, jobs.scope(), 1, SuspectPolicy.ALL, [success(first.id, first.token)]).claimed
         jobs.add(key="retry")
         s.write(s.t.jobs.cancel, second.id)
         failed = {"category": ErrorCategory.FAILED, "retry": ("a", "retry")}

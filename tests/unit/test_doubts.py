@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy.exc import OperationalError
 
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.types import ClaimTicket, LeaseRef, Source, VersionSet
+from rowlock.store.types import ClaimScope, ClaimTicket, LeaseRef, VersionSet
 from rowlock.worker.claim.doubts import ClaimsInDoubt
 from rowlock.worker.runtime.timeouts import end_all
 from support.scripted import ScriptedDatabase
@@ -30,7 +30,7 @@ class Claims:
         self.requeued: list[Any] = []
         self.db = ScriptedDatabase(find_claimed=self._find, renew=lambda _: None)
         self.slots = Mock(db=self.db, requeue=self.requeued.extend, resources=Mock(draining=False))
-        source: Any = JobLeases(Source("default", VersionSet({("a", "f" * 64): 600_000}), "tester:1"))
+        source: Any = JobLeases(ClaimScope("default", VersionSet({("a", "f" * 64): 600_000}), "tester:1"))
         self.doubts = ClaimsInDoubt(self.slots, Mock(timeout_s=600), source)
 
     def _find(self, tickets: Sequence[ClaimTicket]) -> list[list[Any]]:

@@ -51,7 +51,7 @@ class Holds:
             **({"renew": all_renewed, "renew_quickly": all_renewed, "verify_holds": none_lost} | answers)
         )
         self.harness = SlotsHarness(jobs, db=self.db, slots=8)
-        db, source = cast("Any", self.db), JobLeases(self.harness.registry.source("default"))
+        db, source = cast("Any", self.db), JobLeases(self.harness.registry.scope("default"))
         self.kept = LeaseRenewalService(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
         self.db.dialect.has_server = True
         self.kept._stay_connected = AsyncMock()  # a scripted database has no connection

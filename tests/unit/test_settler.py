@@ -38,7 +38,7 @@ async def settling(**answers: Any) -> AsyncIterator[tuple[SlotsHarness, Settler]
 
     harness = SlotsHarness(jobs, db=db, slots=1000)
     harness.job = works
-    source: Any = JobLeases(harness.registry.source("default"))
+    source: Any = JobLeases(harness.registry.scope("default"))
     settler = Settler(db, harness.service_health("settler"), source)
     harness.settler = harness.slots.settler = settler
     beat = harness.health.beat("settler")
@@ -231,7 +231,7 @@ class ByHand:
 
         self.db: Any = ScriptedDatabase(settle=self._settle)
         self.job, self.harness = works, SlotsHarness(jobs, db=self.db)
-        self.source: Any = JobLeases(self.harness.registry.source("default"))
+        self.source: Any = JobLeases(self.harness.registry.scope("default"))
         self.settler = Settler(self.db, self.harness.service_health("settler"), self.source)
         self.settler.expect_claim(self.harness.slots, expected=True)
         self.results: dict[int, SettleResult] = {}

@@ -136,14 +136,14 @@ class DatabaseWorker:
         settings = app.settings.job
         poll_s = self._poll_s
         lease_s = registry.shortest_lease_s
-        sources = {queue: JobLeases(registry.source(queue)) for queue in queues}
+        sources = {queue: JobLeases(registry.scope(queue)) for queue in queues}
         split: dict[str, tuple[JobLeases, ...]] = {}
 
         def learned() -> None:
             for queue, source in sources.items():
-                source.use(registry.source(queue))
-                for each, its_source in zip(split.get(queue, ()), registry.split_sources(queue), strict=False):
-                    each.use(its_source)
+                source.use(registry.scope(queue))
+                for each, scope in zip(split.get(queue, ()), registry.split_scopes(queue), strict=False):
+                    each.use(scope)
             self.wake()
 
         table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues
@@ -154,7 +154,7 @@ class DatabaseWorker:
             transactions = PooledTransactions(self._handling, source)
             writer = None
             if registry.transactional:
-                split[queue] = tuple(map(JobLeases, registry.split_sources(queue)))
+                split[queue] = tuple(map(JobLeases, registry.split_scopes(queue)))
                 writer = self._handling.alone(*split[queue])
             slots = Slots(
                 resources,
@@ -330,11 +330,11 @@ class DatabaseWorker:
             if (await producer.query(producer.claimer.peek())).due:
                 return True
         for producer in self._job_claimers:
-            source = self.registry.source(producer.slots.queue)
-            if await producer.query(self.db.aread(has_parked_jobs, source)):
+            scope = self.registry.scope(producer.slots.queue)
+            if await producer.query(self.db.aread(has_parked_jobs, scope)):
                 return True
             # The poll above may have begun at a bookmark. This one reads from the front.
-            if bookmarks.are_supported(self.db) and (await producer.query(self.db.aread(peek, source))).due:
+            if bookmarks.are_supported(self.db) and (await producer.query(self.db.aread(peek, scope))).due:
                 return True
         return False
 

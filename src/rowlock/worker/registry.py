@@ -33,7 +33,7 @@ from rowlock.model.settlement import (
 from rowlock.model.steps import AttemptSteps
 from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.connections.database import Database
-from rowlock.store.types import ByVersion, Claimed, JobVersion, Source, VersionSet
+from rowlock.store.types import ByVersion, Claimed, ClaimScope, JobVersion, VersionSet
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.runtime import this_process
@@ -221,24 +221,24 @@ class JobRegistry:
         """The shortest lease. It determines how often leases are renewed and checked for expiry."""
         return min((spec.lease_s for spec in self.specs.values()), default=60.0)
 
-    def source(self, queue: str) -> Source:
+    def scope(self, queue: str) -> ClaimScope:
         """Return the claim parameters for `queue`: its job versions and this worker's name."""
-        return self._source(queue, self.specs)
+        return self._scope(queue, self.specs)
 
-    def split_sources(self, queue: str) -> tuple[Source, Source]:
+    def split_scopes(self, queue: str) -> tuple[ClaimScope, ClaimScope]:
         """Return separate claim parameters for the transactional and the non-transactional jobs of `queue`."""
         transactional = {version for version, spec in self.specs.items() if spec.transactional}
-        return self._source(queue, transactional), self._source(queue, self.specs.keys() - transactional)
+        return self._scope(queue, transactional), self._scope(queue, self.specs.keys() - transactional)
 
     @property
     def transactional(self) -> bool:
         """Whether a handler here works in a transaction of its own."""
         return any(job.transactional for job in self.jobs)
 
-    def _source(self, queue: str, versions: Iterable[tuple[str, str]]) -> Source:
+    def _scope(self, queue: str, versions: Iterable[tuple[str, str]]) -> ClaimScope:
         claimed = (version for version in versions if version[0] in self.claimed_names)
         lease_ms = {version: round(self.specs[version].lease_s * 1000) for version in claimed}
-        return Source(queue, VersionSet(lease_ms), this_process.name(), whole_ms(LEASE_MARGIN), self._given_leases)
+        return ClaimScope(queue, VersionSet(lease_ms), this_process.name(), whole_ms(LEASE_MARGIN), self._given_leases)
 
 
 def jobs_of(app: AppView, db: Database, command: str | None = None) -> list[Job[Any, Any]]:

@@ -36,6 +36,7 @@ from rowlock.store.types import (
     Candidate,
     Claimed,
     ClaimResult,
+    ClaimScope,
     DialectContext,
     FencedUpdate,
     IndexHints,
@@ -43,7 +44,6 @@ from rowlock.store.types import (
     Level,
     OrderedIndex,
     Signals,
-    Source,
     claim_order,
     one_of,
 )
@@ -80,7 +80,7 @@ class Dialect(ABC):
         "lock_name", IS_ORDERED, same_lock="o.lock_name BETWEEN t.lock_name AND t.lock_name"
     )
     has_bookmarks: ClassVar[bool] = False
-    """Whether claims and polls can begin at `Source.bookmarks`."""
+    """Whether claims and polls can begin at `ClaimScope.bookmarks`."""
 
     connector: ConnectorHooks
     enqueue: EnqueueHooks
@@ -128,14 +128,14 @@ class Dialect(ABC):
     # --- records ------------------------------------------------------------------------------------------
 
     def levels(
-        self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
         """Yield the earliest job of each priority greater than `after`, for each `wait_key`, most urgent first.
 
         Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
-        statement = claim_queries.levels(len(wait_keys), self.scan_now(db), bookmarks=bool(source.bookmarks))
-        for row in direct.fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
+        statement = claim_queries.levels(len(wait_keys), self.scan_now(db), bookmarks=bool(scope.bookmarks))
+        for row in direct.fetch(conn, statement, claim_queries.parameters(db, scope, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
 
@@ -145,7 +145,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def take(
-        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         """Claim the first `limit` candidates that are still due, and not locked by others. Needs a transaction."""
 
@@ -153,23 +153,23 @@ class Dialect(ABC):
         self,
         conn: Connection,
         db: DialectContext,
-        source: Source,
+        scope: ClaimScope,
         limit: int,
         suspects: SuspectPolicy,
         also: FencedUpdate | None,
     ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` with the same commit."""
         # Read before BEGIN: with nothing to do, SQLite's write lock isn't needed.
-        candidates = self.read_front(conn, db, source, {READY: limit}, suspects=suspects)
+        candidates = self.read_front(conn, db, scope, {READY: limit}, suspects=suspects)
         with db.transaction(conn) if candidates else nullcontext():
-            claimed = self._claim_candidates(conn, db, source, candidates, limit, suspects)
+            claimed = self._claim_candidates(conn, db, scope, candidates, limit, suspects)
             return ClaimResult(claimed, self.fenced_update(conn, db, also) if also else set())
 
     def _claim_candidates(
         self,
         conn: Connection,
         db: DialectContext,
-        source: Source,
+        scope: ClaimScope,
         candidates: list[Candidate],
         limit: int,
         suspects: SuspectPolicy,
@@ -181,30 +181,30 @@ class Dialect(ABC):
         while True:
             untried = [each for each in candidates if each.id not in tried]
             if chosen := suspects.among(untried, lambda each: each.suspicion):
-                taken = self.take(conn, db, source, chosen, limit - len(claimed))
+                taken = self.take(conn, db, scope, chosen, limit - len(claimed))
                 claimed += taken
                 suspects = suspects.after(record.suspect for record in taken)
                 tried.update(each.id for each in chosen)
             if len(claimed) == limit or len(candidates) < window:
                 break
             window *= 4
-            candidates = self.read_front(conn, db, source, {READY: window}, suspects=suspects)
+            candidates = self.read_front(conn, db, scope, {READY: window}, suspects=suspects)
         return sorted(claimed, key=claim_order)
 
     def read_front(
         self,
         conn: Connection,
         db: DialectContext,
-        source: Source,
+        scope: ClaimScope,
         limits: Mapping[str, int],
         *,
         suspects: SuspectPolicy,
     ) -> list[Candidate]:
         """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
-        if source.by_version:
-            return self._read_front_by_version(conn, db, source, limits, suspects)
+        if scope.by_version:
+            return self._read_front_by_version(conn, db, scope, limits, suspects)
         statement = claim_queries.candidates(len(limits), self.due_hint, self.scan_now(db), suspects=suspects)
-        params = claim_queries.parameters(db, source, limits)
+        params = claim_queries.parameters(db, scope, limits)
         params |= {f"limit{n}": limit for n, limit in enumerate(limits.values())}
         by_key: dict[str, list[Candidate]] = {}
         for row in direct.fetch(conn, statement, params):
@@ -214,26 +214,31 @@ class Dialect(ABC):
             due = [row for row in rows if row.is_due]
             is_full = len(rows) == limits[key]
             if is_full and len(due) < len(rows):  # future jobs may hide due jobs of a lower priority
-                due = self._read_by_priority(conn, db, source, key, limits[key], suspects=suspects)
+                due = self._read_by_priority(conn, db, scope, key, limits[key], suspects=suspects)
             front += due
         return sorted(front, key=claim_order)
 
     def _read_front_by_version(
-        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: SuspectPolicy
+        self,
+        conn: Connection,
+        db: DialectContext,
+        scope: ClaimScope,
+        limits: Mapping[str, int],
+        suspects: SuspectPolicy,
     ) -> list[Candidate]:
         """Do `read_front` behind a backlog of jobs that this worker can't run."""
         unparked = {key: limit for key, limit in limits.items() if key in (READY, LIMITED)}
-        due, _ = self.read_by_version(conn, db, source, unparked, suspects)
+        due, _ = self.read_by_version(conn, db, scope, unparked, suspects)
         # A wait list has only one version, so the backlog isn't in its way.
         if parked := {key: limit for key, limit in limits.items() if key not in unparked}:
-            due += self.read_front(conn, db, replace(source, by_version=False), parked, suspects=suspects)
+            due += self.read_front(conn, db, replace(scope, by_version=False), parked, suspects=suspects)
         return sorted(due, key=claim_order)
 
     def _read_by_priority(
         self,
         conn: Connection,
         db: DialectContext,
-        source: Source,
+        scope: ClaimScope,
         wait_key: str,
         limit: int,
         *,
@@ -243,11 +248,11 @@ class Dialect(ABC):
         statement = claim_queries.candidates(1, self.due_hint, self.scan_now(db), suspects=suspects, one_priority=True)
         priority = claim_queries.BEFORE_ALL
         while len(due) < limit:
-            levels = list(self.levels(conn, db, source, [wait_key], priority))
+            levels = list(self.levels(conn, db, scope, [wait_key], priority))
             if not levels or levels[-1].wait > 0:
                 break
             priority = levels[-1].priority
-            params = claim_queries.parameters(db, source, [wait_key])
+            params = claim_queries.parameters(db, scope, [wait_key])
             due += direct.fetch(conn, statement, params | {"priority": priority, "limit0": limit - len(due)})
         return due
 
@@ -407,19 +412,24 @@ class Dialect(ABC):
         ), {"sample_id": sample_id}
 
     def read_by_version(
-        self, conn: Connection, db: DialectContext, source: Source, limits: Mapping[str, int], suspects: SuspectPolicy
+        self,
+        conn: Connection,
+        db: DialectContext,
+        scope: ClaimScope,
+        limits: Mapping[str, int],
+        suspects: SuspectPolicy,
     ) -> tuple[list[Candidate], list[Candidate]]:
         """Return the first due jobs of each wait key in `limits`, and the first future ones before them.
 
-        This reads no job of a version that `source` lacks, and takes no lock.
+        This reads no job of a version that `scope` lacks, and takes no lock.
         """
         due = {key: list[Candidate]() for key in limits}
         future = list[Candidate]()
-        known = [each for each in self.pending_versions(conn).items() if each[0] in source.versions.lease_ms]
+        known = [each for each in self.pending_versions(conn).items() if each[0] in scope.versions.lease_ms]
         for (version, sample_id), (key, left) in product(known, limits.items()):
             jobs, values = self.jobs_of_version(version, sample_id)
             statement = claim_queries.candidates_of_version(jobs, self.scan_now(db), suspects)
-            params = values | claim_queries.parameters(db, source, [key])
+            params = values | claim_queries.parameters(db, scope, [key])
             params |= {"after": claim_queries.BEFORE_ALL + 1, "limit": left}
             while page := fetch(conn, statement, params):
                 due[key] += (first := list(takewhile(lambda row: row.is_due, page)))

@@ -17,33 +17,33 @@ from sqlalchemy.engine import Connection
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.version_sets import ensure_stored, is_check_due
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import Backlogs, JobVersion, Source
+from rowlock.store.types import Backlogs, ClaimScope, JobVersion
 
 MIN_BACKLOG = 200
 """The number of due jobs of unknown versions from which a queue's claims read by version."""
 
 
-def prepared(conn: Connection, db: SqlContext, source: Source) -> Source:
-    """Return the source to poll or claim with. This sends statements only when a check is due."""
-    ensure_stored(conn, db, source.versions)
+def prepared(conn: Connection, db: SqlContext, scope: ClaimScope) -> ClaimScope:
+    """Return the scope to poll or claim with. This sends statements only when a check is due."""
+    ensure_stored(conn, db, scope.versions)
     seen = db.backlogs
     host_now = db.clock.host_now()
     if is_check_due(db, seen.read_at, host_now):
         seen = db.backlogs = Backlogs(host_now, db.dialect.pending_versions(conn))
-    key = source.queue, source.versions.id
+    key = scope.queue, scope.versions.id
     if (is_behind := seen.is_behind.get(key)) is None:
-        is_behind = seen.is_behind[key] = _is_behind_backlog(conn, db, source)
-    return replace(source, by_version=True, bookmarks=()) if is_behind else source
+        is_behind = seen.is_behind[key] = _is_behind_backlog(conn, db, scope)
+    return replace(scope, by_version=True, bookmarks=()) if is_behind else scope
 
 
-def _is_behind_backlog(conn: Connection, db: SqlContext, source: Source) -> bool:
-    unknown = [each for each in db.backlogs.versions.items() if each[0] not in source.versions.lease_ms]
+def _is_behind_backlog(conn: Connection, db: SqlContext, scope: ClaimScope) -> bool:
+    unknown = [each for each in db.backlogs.versions.items() if each[0] not in scope.versions.lease_ms]
     if not unknown:
         return False
     now = database_now(conn, db)
     count = 0
     for version, sample_id in unknown:
-        for each in due_ranges(conn, db, version, sample_id, now, source.queue):
+        for each in due_ranges(conn, db, version, sample_id, now, scope.queue):
             if (count := count + each.count_up_to(conn, MIN_BACKLOG)) >= MIN_BACKLOG:
                 return True
     return False

@@ -25,7 +25,7 @@ from rowlock.store.driver.round_trip import Spacing
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Bookmark, Claimed, Source, cached_text
+from rowlock.store.types import Bookmark, Claimed, ClaimScope, cached_text
 
 MIN_DEAD_ENTRIES = 2_000
 """From this many, a priority is slow to read. Unlike a time, the count doesn't rise on a server that is only slow."""
@@ -67,19 +67,19 @@ class Bookmarks:
         if are_supported(db):
             self._claims.update(record.priority for record in records if not record.limited)
 
-    def added_to(self, conn: Connection, db: SqlContext, source: Source) -> Source:
-        """Return the source to poll or claim with. This sends a statement only when a full read is due."""
+    def added_to(self, conn: Connection, db: SqlContext, scope: ClaimScope) -> ClaimScope:
+        """Return the scope to poll or claim with. This sends a statement only when a full read is due."""
         if (self._claims or self.is_front_slow) and monotonic() >= self._next_read_at:
-            self._refresh(conn, db, source)
-        return replace(source, bookmarks=self.current) if self.current else source
+            self._refresh(conn, db, scope)
+        return replace(scope, bookmarks=self.current) if self.current else scope
 
     def seconds_left(self) -> float:
         """Return the seconds until the bookmarks expire, or infinity if there are none."""
         return self._next_read_at - monotonic() if self.current else inf
 
-    def _refresh(self, conn: Connection, db: SqlContext, source: Source) -> None:
+    def _refresh(self, conn: Connection, db: SqlContext, scope: ClaimScope) -> None:
         began_at = monotonic()
-        slow = [row for row in self._full_read(conn, db, source) if row.entries >= MIN_DEAD_ENTRIES]
+        slow = [row for row in self._full_read(conn, db, scope) if row.entries >= MIN_DEAD_ENTRIES]
         # One quick read doesn't prove that bookmarks can stay off. It may have ended at a requeued job.
         if slow or self.current:
             interval_s = _short_interval_s(db, sum(row.seconds for row in slow))
@@ -93,8 +93,8 @@ class Bookmarks:
         self._slow_priorities = [row.priority for row in slow]
         self._claims.clear()
 
-    def _full_read(self, conn: Connection, db: SqlContext, source: Source) -> list[Any]:
-        if prepared(conn, db, source).by_version:  # claims read another index then
+    def _full_read(self, conn: Connection, db: SqlContext, scope: ClaimScope) -> list[Any]:
+        if prepared(conn, db, scope).by_version:  # claims read another index then
             return []
         most_claimed = [priority for priority, _ in self._claims.most_common(MAX_PRIORITIES)]
         priorities = list(dict.fromkeys(self._slow_priorities + most_claimed))
@@ -103,7 +103,7 @@ class Bookmarks:
             "index": db.dialect.in_schema(db, "rowlock_job_due"),
             "min_age_ms": LATE_COMMIT_MS,
         }
-        return direct.fetch(conn, cached_text(FULL_READ), parameters(db, source) | params)
+        return direct.fetch(conn, cached_text(FULL_READ), parameters(db, scope) | params)
 
 
 def _short_interval_s(db: SqlContext, took_s: float) -> float:

@@ -18,14 +18,14 @@ from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.probes import Probe
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Claimed, ClaimResult, ClaimTicket, Peek, Source
+from rowlock.store.types import Claimed, ClaimResult, ClaimScope, ClaimTicket, Peek
 
 WAIT_LIST_POLL_S = 5.0
 """How often to poll for wait lists while none is known. A worker that parks a job sees the wait list at once."""
 
 
 class JobLeases:
-    """The claim, renew and settle operations for one queue. `source` has the job versions to claim.
+    """The claim, renew and settle operations for one queue. `scope` has the job versions to claim.
 
     Renewing and settling work by id, so they accept jobs of any queue.
     """
@@ -37,18 +37,18 @@ class JobLeases:
     renew_one = staticmethod(renew_one)
     verify_holds = staticmethod(verify_holds)
 
-    def __init__(self, source: Source) -> None:
-        self.source = source
+    def __init__(self, scope: ClaimScope) -> None:
+        self.scope = scope
         self.bookmarks = Bookmarks()
 
-    def use(self, source: Source) -> None:
-        """Claim from `source` from now on, because the worker has learned more job versions."""
-        self.source = source
+    def use(self, scope: ClaimScope) -> None:
+        """Claim from `scope` from now on, because the worker has learned more job versions."""
+        self.scope = scope
 
     @property
     def lease_range_s(self) -> tuple[float, float]:
         """The shortest and the longest lease of the jobs."""
-        return self.source.versions.lease_range_s
+        return self.scope.versions.lease_range_s
 
     def probe(self, db: SqlContext) -> Probe | None:
         """Return the queries for the time at which a job is due, or a wait list opens.
@@ -57,16 +57,16 @@ class JobLeases:
         """
         if self.bookmarks.is_front_slow:
             return None
-        return Probe((*db.dialect.next_run_at(db), limited.NEXT_WAIT_LIST), {"queue": self.source.queue})
+        return Probe((*db.dialect.next_run_at(db), limited.NEXT_WAIT_LIST), {"queue": self.scope.queue})
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether any record is due."""
-        seen = peek(conn, db, self.bookmarks.added_to(conn, db, self.source))
-        if seen.limited or not db.polls_wait_lists(self.source.queue):
+        seen = peek(conn, db, self.bookmarks.added_to(conn, db, self.scope))
+        if seen.limited or not db.polls_wait_lists(self.scope.queue):
             return seen
-        parked = limited.peek(conn, db, self.source)
+        parked = limited.peek(conn, db, self.scope)
         if not parked.limited:
-            db.pause_wait_list_polls(self.source.queue, WAIT_LIST_POLL_S)
+            db.pause_wait_list_polls(self.scope.queue, WAIT_LIST_POLL_S)
         waits = [each.wait for each in (seen, parked) if each.wait is not None]
         return Peek(seen.due or parked.due, min(waits, default=None), parked.due)
 
@@ -80,23 +80,23 @@ class JobLeases:
         self, conn: Connection, db: SqlContext, limit: int, skip: Skip, successes: Sequence[Settlement]
     ) -> ClaimResult:
         """Claim jobs that have no lock or limit, and settle `successes` in the same commit."""
-        source = self.bookmarks.added_to(conn, db, replace(self.source, ticket=skip.ticket))
-        result = settle_and_claim(conn, db, source, limit, skip.suspects, successes)
+        scope = self.bookmarks.added_to(conn, db, replace(self.scope, ticket=skip.ticket))
+        result = settle_and_claim(conn, db, scope, limit, skip.suspects, successes)
         self.bookmarks.note_claimed(db, result.claimed)
         return result
 
     def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         ticket = skip.ticket or ClaimTicket()
-        source = self.bookmarks.added_to(conn, db, replace(self.source, ticket=ticket))
+        scope = self.bookmarks.added_to(conn, db, replace(self.scope, ticket=ticket))
         if not skip.limited:
-            return claim(conn, db, source, limit, skip.suspects)
-        db.resume_wait_list_polls(self.source.queue)
+            return claim(conn, db, scope, limit, skip.suspects)
+        db.resume_wait_list_polls(self.scope.queue)
         ticket.is_limited = True
-        records = limited.claim(conn, db, source, limit, skip.suspects)
+        records = limited.claim(conn, db, scope, limit, skip.suspects)
         ticket.is_limited = False
         suspects = skip.suspects.after(record.suspect for record in records)
         try:
-            return records + claim(conn, db, source, limit - len(records), suspects)
+            return records + claim(conn, db, scope, limit - len(records), suspects)
         except DBAPIError as error:
             if not records or db.in_transaction(conn):
                 raise
@@ -105,5 +105,5 @@ class JobLeases:
 
     def find_claimed(self, conn: Connection, db: SqlContext, tickets: Sequence[ClaimTicket]) -> list[list[Claimed]]:
         """Return the jobs that each of these claims holds."""
-        held = held_by_worker(conn, db, self.source)
+        held = held_by_worker(conn, db, self.scope)
         return [[record for record in held if record.token.startswith(each.nonce)] for each in tickets]

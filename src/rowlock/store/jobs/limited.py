@@ -24,7 +24,7 @@ from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.wait_lists import WaitList, WaitLists, delete_if_empty
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, cached_text, claim_order
+from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimScope, Peek, cached_text, claim_order
 
 SKIP_LOCK_S = 5.0
 """How long claims leave out limited jobs after a wait for the limit lock has timed out."""
@@ -39,30 +39,30 @@ MAX_CLAIM_S = 0.1
 NEXT_WAIT_LIST = "SELECT opens_at FROM rowlock_wait_list WHERE queue = :queue ORDER BY opens_at LIMIT 1"
 
 
-def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
+def peek(conn: Connection, db: SqlContext, scope: ClaimScope) -> Peek:
     """Return whether a wait list has runnable jobs or needs a reservation, else when to poll again. Takes no lock."""
-    if not direct.fetch(conn, cached_text(NEXT_WAIT_LIST), {"queue": source.queue}):
+    if not direct.fetch(conn, cached_text(NEXT_WAIT_LIST), {"queue": scope.queue}):
         return Peek(due=False, wait=None)
     now = database_now(conn, db)
-    lists = WaitLists(conn, db, source, Capacity(conn, db))
+    lists = WaitLists(conn, db, scope, Capacity(conn, db))
     if lists.ready or lists.to_reserve:
         return Peek(due=True, wait=0.0, limited=True)
     c = schema.wait_list.c
-    later = select(c.opens_at).where(c.queue == source.queue, c.opens_at > now).order_by(c.opens_at).limit(1)
+    later = select(c.opens_at).where(c.queue == scope.queue, c.opens_at > now).order_by(c.opens_at).limit(1)
     waits = [(opens_at - now).total_seconds() for opens_at in conn.scalars(later)]
     if lists.contended:
         waits.append(CONTENDED_POLL_S)
     return Peek(due=False, wait=min(waits, default=None), limited=True)
 
 
-def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: SuspectPolicy) -> list[Claimed]:
+def claim(conn: Connection, db: SqlContext, scope: ClaimScope, limit: int, suspects: SuspectPolicy) -> list[Claimed]:
     """Among the next `limit` jobs that can start, claim those with a lock or a limit."""
-    if not source.versions or monotonic() < db.skip_limit_lock_until:
+    if not scope.versions or monotonic() < db.skip_limit_lock_until:
         return []
-    source = prepared(conn, db, source)
+    scope = prepared(conn, db, scope)
     try:
         with db.limit_lock(conn):
-            return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)
+            return sorted(_Claim(conn, db, scope, suspects).run(limit), key=claim_order)
     except DBAPIError as error:
         # The lock's holder has stalled, so don't wait for it again on every claim.
         if db.dialect.errors.is_lock_timeout(error):
@@ -89,13 +89,13 @@ class _Choice(NamedTuple):
 class _Claim:
     """One claim under the limit lock."""
 
-    def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: SuspectPolicy) -> None:
+    def __init__(self, conn: Connection, db: SqlContext, scope: ClaimScope, suspects: SuspectPolicy) -> None:
         self._conn = conn
         self._db = db
-        self._source = source
+        self._scope = scope
         self._suspects = suspects
         self._capacity = Capacity(conn, db)
-        self._lists = WaitLists(conn, db, source, self._capacity)
+        self._lists = WaitLists(conn, db, scope, self._capacity)
         self._locked = set[int]()
         """Jobs that are skipped because another transaction has locked their rows."""
         self._read_ahead = Counter[str]()
@@ -147,9 +147,9 @@ class _Claim:
                 from_lists[each.wait_key] = min(left, wanted) + len(self._locked) + self._read_ahead[each.wait_key]
         # Plain jobs are read, too, because they compete for the same slots.
         limits = {READY: wanted, LIMITED: window, **from_lists}
-        front = self._db.dialect.read_front(self._conn, self._db, self._source, limits, suspects=self._suspects)
+        front = self._db.dialect.read_front(self._conn, self._db, self._scope, limits, suspects=self._suspects)
         for wait_key in from_lists.keys() - {each.wait_key for each in front}:
-            delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
+            delete_if_empty(self._conn, self._db, self._scope.queue, wait_key)
 
         unparked = [each for each in front if each.wait_key == LIMITED]
         if len(unparked) != window:
@@ -221,7 +221,7 @@ class _Claim:
         if not chosen:
             return []
         by_id = {each.id: each for each in chosen}
-        claimed = self._db.dialect.take(self._conn, self._db, self._source, chosen, len(chosen))
+        claimed = self._db.dialect.take(self._conn, self._db, self._scope, chosen, len(chosen))
         for id_ in by_id.keys() - {record.id for record in claimed}:
             self._locked.add(id_)
             self._capacity.take(by_id[id_].lock_name, by_id[id_].limit_name, -1)

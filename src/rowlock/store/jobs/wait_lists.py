@@ -29,7 +29,7 @@ from rowlock.store.jobs import transitions
 from rowlock.store.jobs.capacity import NEVER, Capacity
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source, cached_text, uncached
+from rowlock.store.types import LIMITED, READY, Candidate, ClaimScope, JobVersion, cached_text, uncached
 
 MAX_LISTS = 64
 """Max wait lists that one claim takes jobs from."""
@@ -75,10 +75,10 @@ class WaitLists:
     A list is open once its `opens_at` has passed. Other queues' reservations are subtracted from `capacity`.
     """
 
-    def __init__(self, conn: Connection, db: SqlContext, source: Source, capacity: Capacity) -> None:
+    def __init__(self, conn: Connection, db: SqlContext, scope: ClaimScope, capacity: Capacity) -> None:
         self._conn = conn
         self._db = db
-        self._source = source
+        self._scope = scope
         self._capacity = capacity
         self.ready: list[WaitList] = []
         """Lists whose first job can start."""
@@ -105,8 +105,8 @@ class WaitLists:
 SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_since FROM rowlock_wait_list
  WHERE queue = :queue AND opens_at <= {db.dialect.scan_now(db)} AND {NOT_PAUSED} ORDER BY opens_at LIMIT :limit""")
         while True:
-            rows = direct.fetch(self._conn, statement, {"queue": self._source.queue, "limit": limit} | db.now_params())
-            known = [row for row in rows if (row.job, row.fingerprint) in self._source.versions.lease_ms]
+            rows = direct.fetch(self._conn, statement, {"queue": self._scope.queue, "limit": limit} | db.now_params())
+            known = [row for row in rows if (row.job, row.fingerprint) in self._scope.versions.lease_ms]
             capacity.look_up(row.limit_name for row in known)
             if len(rows) < limit or sum(capacity.left(row.lock_name, row.limit_name) > 0 for row in known) > MAX_LISTS:
                 return known
@@ -115,7 +115,7 @@ SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_sinc
     def _yield_to_other_queues(self, own: Sequence[Any]) -> None:
         dialect = self._db.dialect
         capacity = self._capacity
-        queue = self._source.queue
+        queue = self._scope.queue
         now = dialect.scan_now(self._db)
         statement = cached_text(f"""
 SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_list w
@@ -148,7 +148,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
     def needs_reservation(self, blocked: WaitList | Candidate) -> bool:
         """Return whether another queue could take these jobs' lock or limit before this worker's next poll."""
         users = self._capacity.queues_using(blocked.lock_name, blocked.limit_name)
-        return bool(users - {self._source.queue}) or self._capacity.opens_at(blocked.limit_name) is not None
+        return bool(users - {self._scope.queue}) or self._capacity.opens_at(blocked.limit_name) is not None
 
     def take_turn(self) -> list[WaitList]:
         """Return the wait lists to claim from, and clear their reservations. Renew the blocked lists' reservations."""
@@ -168,7 +168,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
 
     def _list_for(self, job: Candidate) -> WaitList:
         lock = job.lock_name if self._capacity.left(None, job.limit_name) else None
-        return wait_list_of(self._source.queue, job.job, job.fingerprint, lock, job.limit_name)
+        return wait_list_of(self._scope.queue, job.job, job.fingerprint, lock, job.limit_name)
 
     def park(self, blocked: Sequence[Candidate]) -> set[int]:
         """Move jobs that can't start to their wait lists. Return the ids of locked rows, which are skipped."""
@@ -190,7 +190,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         if not full:
             return
         dialect = self._db.dialect
-        queue = self._source.queue
+        queue = self._scope.queue
         opens_at = {
             each: self._capacity.opens_at(each.limit_name) or self._now for each in full if self.needs_reservation(each)
         }
@@ -230,14 +230,14 @@ def delete_abandoned(conn: Connection, db: SqlContext, known: Collection[JobVers
                 delete_if_empty(conn, db, row.queue, row.wait_key)
 
 
-def has_parked_jobs(conn: Connection, db: SqlContext, source: Source) -> bool:
+def has_parked_jobs(conn: Connection, db: SqlContext, scope: ClaimScope) -> bool:
     """Return whether this worker could run a parked job later. Jobs behind a pause or a limit of 0 don't count."""
     statement = text(
         "SELECT DISTINCT w.job, w.fingerprint, w.limit_name FROM rowlock_wait_list w"
         f" WHERE w.queue = :queue AND {NOT_PAUSED} AND {_has_jobs(db)}"
     )
-    rows = fetch(conn, statement, {"queue": source.queue})
-    limits = {row.limit_name for row in rows if (row.job, row.fingerprint) in source.versions.lease_ms}
+    rows = fetch(conn, statement, {"queue": scope.queue})
+    limits = {row.limit_name for row in rows if (row.job, row.fingerprint) in scope.versions.lease_ms}
     if not limits:
         return False
     capacity = Capacity(conn, db)

@@ -16,7 +16,7 @@ from rowlock.store.dialects.postgresql import queries as postgresql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.types import Candidate, Claimed, ClaimResult, DialectContext, FencedUpdate, Source, cached_text
+from rowlock.store.types import Candidate, Claimed, ClaimResult, ClaimScope, DialectContext, FencedUpdate, cached_text
 
 
 class Citus(PostgreSQL):
@@ -47,34 +47,34 @@ class Citus(PostgreSQL):
         self,
         conn: Connection,
         db: DialectContext,
-        source: Source,
+        scope: ClaimScope,
         limit: int,
         suspects: SuspectPolicy,
         also: FencedUpdate | None,
     ) -> ClaimResult:
-        lock = postgresql.claim(self.now(db), suspects, sql.read_locked, by_version=source.by_version)
+        lock = postgresql.claim(self.now(db), suspects, sql.read_locked, by_version=scope.by_version)
         with db.transaction(conn):
-            claimed = self._lock_and_start(conn, db, source, lock, {"limit": limit})
+            claimed = self._lock_and_start(conn, db, scope, lock, {"limit": limit})
             return ClaimResult(claimed, self.fenced_update(conn, db, also) if also else set())
 
     def take(
-        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         params = {"ids": [each.id for each in candidates], "limit": limit}
-        return self._lock_and_start(conn, db, source, postgresql.take(self.now(db), sql.read_locked), params)
+        return self._lock_and_start(conn, db, scope, postgresql.take(self.now(db), sql.read_locked), params)
 
     def _lock_and_start(
-        self, conn: Connection, db: DialectContext, source: Source, lock: str, params: dict[str, Any]
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, lock: str, params: dict[str, Any]
     ) -> list[Claimed]:
         leased_at = monotonic()
-        if not (rows := fetch(conn, cached_text(lock), parameters(db, source) | params)):
+        if not (rows := fetch(conn, cached_text(lock), parameters(db, scope) | params)):
             return []
         locked = {
             "ids": [row.id for row in rows],
             "cancelled": [row.id for row in rows if row.cancelled],
             "locked_at": rows[0].now,
         }
-        return self._claimed(self._run_claim(conn, db, source, sql.START, locked), source, leased_at)
+        return self._claimed(self._run_claim(conn, db, scope, sql.START, locked), scope, leased_at)
 
     fenced_upsert = Dialect.fenced_upsert  # the fence takes two statements here
 

@@ -27,10 +27,10 @@ from rowlock.store.types import (
     Candidate,
     Claimed,
     ClaimResult,
+    ClaimScope,
     DialectContext,
     FencedUpdate,
     Level,
-    Source,
     claim_order,
 )
 
@@ -55,12 +55,12 @@ class ClaimHooks(Dialect):
     """The hooks for polls and claims."""
 
     def levels(
-        self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
         behind = dict.fromkeys(wait_keys, after)
         page = 1
         while behind:
-            params = parameters(db, source, behind) | {f"after{n}": each for n, each in enumerate(behind.values())}
+            params = parameters(db, scope, behind) | {f"after{n}": each for n, each in enumerate(behind.values())}
             rows = direct.fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
             behind = {row.wait_key: behind[row.wait_key] for row in rows}
             for row in sorted(rows, key=lambda row: (row.priority, row.wait_us)):
@@ -76,7 +76,7 @@ class ClaimHooks(Dialect):
         self,
         conn: Connection,
         db: DialectContext,
-        source: Source,
+        scope: ClaimScope,
         limit: int,
         suspects: SuspectPolicy,
         also: FencedUpdate | None,
@@ -86,26 +86,26 @@ class ClaimHooks(Dialect):
         `also` settles finished jobs with the same commit. `suspects` limits the jobs whose last attempt
         crashed. If the first candidates don't fill the limit and may hide due jobs, more statements follow.
         """
-        if source.by_version or db.in_transaction(conn):
-            return super().claim(conn, db, source, limit, suspects, also)
-        nonce = source.use_nonce()
+        if scope.by_version or db.in_transaction(conn):
+            return super().claim(conn, db, scope, limit, suspects, also)
+        nonce = scope.use_nonce()
         window = limit + SPARE_CANDIDATES
-        params = parameters(db, source, [READY]) | {"nonce": nonce, "claimed_by": source.claimed_by}
+        params = parameters(db, scope, [READY]) | {"nonce": nonce, "claimed_by": scope.claimed_by}
         params |= {"limit": limit, "limit0": window, "last": window - 1}
         with db.transaction(conn, scripted=True):
             # `held` has the ids of the jobs in `also` that are locked now, and can be settled.
             last_candidate, due, held = self._begin_and_lock(conn, db, suspects, also, params)
-            claimed = _claimed(suspects.among(due, lambda row: row.suspicion), source, nonce)
+            claimed = _claimed(suspects.among(due, lambda row: row.suspicion), scope, nonce)
             saw_all = len(due) < limit and not _may_hide_due_jobs(last_candidate)
             writes: list[str] = []  # sent with the commit; the two slower ways below start their jobs themselves
             if saw_all or len(claimed) == limit:
                 writes = self._start(db, claimed)
             elif last_candidate is not None and not last_candidate.is_due:
                 # Future jobs may hide due ones of a lower priority.
-                candidates = self._read_by_priority(conn, db, source, READY, limit, suspects=suspects)
-                claimed = self._claim_candidates(conn, db, source, candidates, limit, suspects)
+                candidates = self._read_by_priority(conn, db, scope, READY, limit, suspects=suspects)
+                claimed = self._claim_candidates(conn, db, scope, candidates, limit, suspects)
             else:  # locked jobs or suspects may hide others
-                claimed = super().claim(conn, db, source, limit, suspects, None).claimed
+                claimed = super().claim(conn, db, scope, limit, suspects, None).claimed
             if also and held:
                 writes.append(self._settlement(db, also, held, params))
             *written, _ = run_all(conn, [*writes, "COMMIT"], params)
@@ -149,9 +149,9 @@ class ClaimHooks(Dialect):
         return sql.next_run_at(self.scan_now(db))
 
     def take(
-        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
-        nonce = source.use_nonce()
+        nonce = scope.use_nonce()
         claimed = list[Claimed]()
         ids = deque(each.id for each in candidates)
         while ids and (needed := limit - len(claimed)):
@@ -161,9 +161,9 @@ class ClaimHooks(Dialect):
             while ids and len(part) < self.max_batch and ids[0] > max(part):
                 part.append(ids.popleft())
             locked = run(conn, sql.lock_due(self.in_ids(part), needed, self.scan_now(db)), db.now_params())
-            claimed += _claimed(locked.rows, source, nonce)
+            claimed += _claimed(locked.rows, scope, nonce)
         for statement in self._start(db, claimed):
-            run(conn, statement, {"nonce": nonce, "claimed_by": source.claimed_by} | db.now_params())
+            run(conn, statement, {"nonce": nonce, "claimed_by": scope.claimed_by} | db.now_params())
         return claimed
 
     def _start(self, db: DialectContext, claimed: Sequence[Claimed]) -> list[str]:
@@ -186,13 +186,13 @@ def _may_hide_due_jobs(last: Any) -> bool:
     return last is not None and (last.is_due or not last.has_last_priority)
 
 
-def _claimed(rows: Sequence[Any], source: Source, nonce: str) -> list[Claimed]:
+def _claimed(rows: Sequence[Any], scope: ClaimScope, nonce: str) -> list[Claimed]:
     """Convert locked rows. Their leases begin with a later statement."""
     leased_at = monotonic()
     return [
-        claimed_from(row, source, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, leased_at=leased_at)
+        claimed_from(row, scope, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, leased_at=leased_at)
         for row in rows
-        if (row.job, row.fingerprint) in source.versions.lease_ms
+        if (row.job, row.fingerprint) in scope.versions.lease_ms
     ]
 
 

@@ -26,11 +26,11 @@ from rowlock.store.types import (
     PARAMETERS,
     Candidate,
     Claimed,
+    ClaimScope,
     DialectContext,
     FencedUpdate,
     IndexHints,
     Signals,
-    Source,
 )
 from rowlock.store.utc_datetime import from_text, to_text
 
@@ -83,12 +83,12 @@ class SQLite(Dialect):
     # --- records ------------------------------------------------------------------------------------------
 
     def take(
-        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, scope: ClaimScope, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         leased_at = monotonic()
-        params = parameters(db, source) | {"nonce": source.use_nonce(), "claimed_by": source.claimed_by}
-        given = {f"given{n}": name for n, name in enumerate(source.given_leases)}
-        params |= {"margin_ms": source.lease_margin_ms, **given}
+        params = parameters(db, scope) | {"nonce": scope.use_nonce(), "claimed_by": scope.claimed_by}
+        given = {f"given{n}": name for n, name in enumerate(scope.given_leases)}
+        params |= {"margin_ms": scope.lease_margin_ms, **given}
         now = from_text(params["rl_now"])
         ids = (each.id for each in candidates)
         claimed = list[Claimed]()
@@ -97,7 +97,7 @@ class SQLite(Dialect):
             named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
             for row in direct.execute(conn, sql.take(room, len(given)), params | named).rows:
                 waited = (now - from_text(row.run_at)).total_seconds()
-                record = claimed_from(row, source, token=row.token, waited=waited, leased_at=leased_at)
+                record = claimed_from(row, scope, token=row.token, waited=waited, leased_at=leased_at)
                 if row.covering_ms > record.lease_ms:
                     record = record._replace(lease_ms=row.covering_ms)
                 claimed.append(record)
