@@ -15,7 +15,7 @@ from rowlock import App
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections import pool
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.driver import direct
 from support.databases import Database
 from support.live import Live
@@ -43,7 +43,7 @@ def checked_out(db: Store) -> int:
 
 
 async def query(db: Store, function: Callable[..., Any], *args: Any) -> Any:
-    return await in_line(Line.CLAIM, db.aread(function, *args))
+    return await with_priority(QueryPriority.CLAIM, db.aread(function, *args))
 
 
 def age(db: Store, entry: str) -> None:

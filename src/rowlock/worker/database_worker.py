@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from rowlock.store.connections.database import Use
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.jobs import bookmarks
 from rowlock.store.jobs.claim import peek
 from rowlock.store.jobs.leases import JobLeases
@@ -223,7 +223,7 @@ class DatabaseWorker:
             poller.postpone_first_rounds()
         if self.registry.limits:  # operators can change a limit only after it is declared
             announcer.first_rest_s = 0.0
-        poller.is_apart = group.limiters[db.name].is_failing(poller.line)
+        poller.is_apart = group.limiters[db.name].is_failing(poller.query_priority)
         group.pollers.append(poller)
         self._pollers.append(poller)
 
@@ -280,7 +280,7 @@ class DatabaseWorker:
 
     async def _write_attachments(self) -> None:
         with suppress(*DATABASE_FAILURES):  # buffered attachments are best effort
-            await in_line(Line.SETTLE, self._attachments.write(self.db), self.db.within(MAX_TIMEOUT_S))
+            await with_priority(QueryPriority.SETTLE, self._attachments.write(self.db), self.db.within(MAX_TIMEOUT_S))
 
     async def leave(self) -> None:
         """Record this worker's exit, and flush its history counts."""
@@ -356,7 +356,7 @@ class DatabaseWorker:
     def _stop_producers(self) -> list[asyncio.Task[None]]:
         for producer in self.producers:
             producer.stop()
-            if self._rests and producer.is_polling:  # it may be in line behind hundreds of locked schemas
+            if self._rests and producer.is_polling:  # it may wait behind hundreds of locked schemas
                 self._tasks[producer].cancel()
         return [self._tasks[producer] for producer in self.producers]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import HandlerPool
-from rowlock.store.connections.lines import Line
+from rowlock.store.connections.lines import QueryPriority
 from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool
@@ -41,7 +41,7 @@ class SchemaGroup:
         self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
         if registry.command is not None and len(queues) > 1:  # a host has one pool for all of its queues
             self.pools = dict.fromkeys(queues, SlotPool(max(queues.values())))
-        limits = {line: QueryLimits() for line in Line}
+        limits = {priority: QueryLimits() for priority in QueryPriority}
         self.limiters = {name: QueryLimiter(limits, prepare) for name, prepare in tenants.items()}
         if tenants:
             self.limiters[db.name] = QueryLimiter(limits)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.protocols import PooledSource
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts.attempt import Attempt
@@ -59,7 +59,7 @@ class Entry(NamedTuple):
 class Settler(Service):
     """Settles the leased records of one table. Use it only on the event loop."""
 
-    line = Line.SETTLE
+    query_priority = QueryPriority.SETTLE
 
     def __init__(self, db: Database, health: ServiceHealth, source: PooledSource) -> None:
         super().__init__(db, health)
@@ -312,7 +312,7 @@ class Settler(Service):
         while True:
             try:
                 settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._in_doubt)
-                result = await in_line(Line.BLOCKED, settle, self.db.within(self.health.timeout_s))
+                result = await with_priority(QueryPriority.BLOCKED, settle, self.db.within(self.health.timeout_s))
             except asyncio.CancelledError:  # the renewer may have taken this statement's commit for a lost lease
                 self._in_doubt.add(token)
                 raise

@@ -14,7 +14,7 @@ from rowlock.model.log import log
 from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import HandlerPool
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.jobs import limited
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.background_service import NoProgress, Service
@@ -448,7 +448,7 @@ class Worker:
         for db_worker in sorted(
             self.database_workers, key=lambda each: each.outage.is_recent
         ):  # failing databases last
-            await in_line(Line.UPKEEP, db_worker.leave())
+            await with_priority(QueryPriority.UPKEEP, db_worker.leave())
 
     async def _drain_round(self, limit: int, *, is_first: bool) -> int:
         """Run at most one record, or one batch, of each queue. Return how many records."""

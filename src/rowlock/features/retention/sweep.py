@@ -21,7 +21,7 @@ from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import Line
+from rowlock.store.connections.lines import QueryPriority
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.runtime import fault_points
@@ -267,10 +267,12 @@ class Sweep:
         timed = self._pace.write
         fault_points.hit("sweeper")
         if subject.archive is None:
-            return await with_timeout(self._db, self._db.arun(timed, remove, *args), TIMEOUT_S, Line.UPKEEP)
+            return await with_timeout(self._db, self._db.arun(timed, remove, *args), TIMEOUT_S, QueryPriority.UPKEEP)
         target = self._databases[subject.archive.database]
         if target is self._db:
-            moved: Moved = await with_timeout(self._db, self._db.arun(timed, move, *args, None), TIMEOUT_S, Line.UPKEEP)
+            moved: Moved = await with_timeout(
+                self._db, self._db.arun(timed, move, *args, None), TIMEOUT_S, QueryPriority.UPKEEP
+            )
         else:
             server = self._db if self._db.dialect.has_server else target
             moved = await with_timeout(
@@ -288,7 +290,9 @@ class Sweep:
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")
-        return await with_timeout(self._db, self._db.aread(self._pace.read, function, *args), TIMEOUT_S, Line.UPKEEP)
+        return await with_timeout(
+            self._db, self._db.aread(self._pace.read, function, *args), TIMEOUT_S, QueryPriority.UPKEEP
+        )
 
     def _has_time(self) -> bool:
         return monotonic() < self._until

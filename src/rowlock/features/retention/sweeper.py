@@ -19,7 +19,7 @@ from rowlock.features.retention.telemetry import left_behind
 from rowlock.model.log import log
 from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.migrations import verify_version
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import consumed_tables
@@ -128,7 +128,7 @@ class Sweeper(Service):
         total = 0
         more = True
         while more and monotonic() < until:
-            given, more = await in_line(Line.UPKEEP, self.db.arun(reclaim))
+            given, more = await with_priority(QueryPriority.UPKEEP, self.db.arun(reclaim))
             total += given
         return total
 

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from rowlock.store.connections.lines import Query, Turns
+from rowlock.store.connections.lines import PrioritySemaphore, Query
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import TAKEN_AT, USED_AT, PacedPool
 from rowlock.store.driver.interrupts import cancellable
@@ -22,7 +22,7 @@ MIN_WAIT_S = 0.05
 
 
 class WorkerConnections(LoopEngine):
-    """An engine with `size` connections, which queries use in the order of their lines.
+    """An engine with `size` connections, which queries use in the order of their priorities.
 
     With `keeps_one`, a connection stays checked out between queries, which saves SQLAlchemy's work for each.
     """
@@ -30,19 +30,19 @@ class WorkerConnections(LoopEngine):
     def __init__(self, engine: AsyncEngine, size: int, *, keeps_one: bool) -> None:
         super().__init__(engine, self._keep_none)
         self.pool = cast("PacedPool", engine.pool)
-        self._turns = Turns(size)
+        self._semaphore = PrioritySemaphore(size)
         self._keeps_one = keeps_one
         self._kept: Connection | None = None
 
     async def run(self, query: Query, call: Callable[[Connection], T]) -> T:
-        """Wait for the query's turn, and call a function with a connection."""
+        """Wait until the query may use a connection, and call a function with it."""
         asked_at = monotonic()
-        await self._turns.acquire(query.line)
+        await self._semaphore.acquire(query.priority)
         try:
             _extend(query.deadline, asked_at)
             return await cancellable(greenlet_spawn(self._run, query, call))
         finally:
-            self._turns.release(query.line)
+            self._semaphore.release(query.priority)
 
     def _run(self, query: Query, call: Callable[[Connection], T]) -> T:
         asked_at = monotonic()
@@ -86,6 +86,6 @@ class WorkerConnections(LoopEngine):
 
 
 def _extend(deadline: asyncio.Timeout, waited_from: float) -> None:
-    """Give a query back the time that it has waited. Otherwise a long line would time out connections that work."""
+    """Give a query back the time that it has waited. Otherwise a long wait would time out connections that work."""
     if (waited_s := monotonic() - waited_from) > MIN_WAIT_S and (at := deadline.when()) and not deadline.expired():
         deadline.reschedule(at + waited_s)

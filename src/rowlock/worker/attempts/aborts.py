@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts import reports
@@ -61,5 +61,7 @@ class Abort:
         age_s = monotonic() - self.begun
         begun = time.monotonic() - age_s  # pools don't use the clock of leases
         with suppress(*DATABASE_FAILURES):
-            return await in_line(Line.SETTLE, self.db.aread(has_worked_since, begun), self.db.within(timeout_s))
+            return await with_priority(
+                QueryPriority.SETTLE, self.db.aread(has_worked_since, begun), self.db.within(timeout_s)
+            )
         return False

@@ -10,7 +10,7 @@ from math import inf
 
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.store.connections.lines import Line
+from rowlock.store.connections.lines import QueryPriority
 from rowlock.store.driver.round_trip import Spacing
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.protocols import LeaseSource
@@ -98,8 +98,8 @@ class ClaimsInDoubt:
         while any(each.in_doubt for each in self._claims.values()):
             began = monotonic()
             with suppress(*DATABASE_FAILURES):  # the producer reports an outage
-                # It also renews.
-                await with_timeout(self._slots.db, self._search(), self._health.timeout_s, Line.URGENT)
+                # The search is urgent, because it also renews leases.
+                await with_timeout(self._slots.db, self._search(), self._health.timeout_s, QueryPriority.URGENT)
                 self._searched_at = began
             # A claim that reaches the server a lease late holds its records for one more lease.
             horizon = max(self._searched_at, began - longest_s) - longest_s

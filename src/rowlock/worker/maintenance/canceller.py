@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.model.batched import batched
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import Line
+from rowlock.store.connections.lines import QueryPriority
 from rowlock.store.jobs.cancel_requests import any_request, cancels_of_running
 from rowlock.store.probes import Probe
 from rowlock.worker.attempts.attempt import Attempt
@@ -16,7 +16,7 @@ from rowlock.worker.monitoring.outage import ServiceHealth
 class Canceller(Service):
     """A service that polls for cancel requests while jobs are running, including during a shutdown."""
 
-    line = Line.URGENT
+    query_priority = QueryPriority.URGENT
     max_idle_pause_s = 0.0
 
     def __init__(self, db: Database, health: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:

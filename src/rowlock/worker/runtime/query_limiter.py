@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 from rowlock.store.lease_clock import monotonic
 
 MAX_QUERIES = 2
@@ -17,7 +17,7 @@ Preparation = Callable[[], Awaitable[None]]
 
 
 class QueryLimits:
-    """The query concurrency limits of one database's line.
+    """The query concurrency limits of one database and priority.
 
     Failing schemas have a separate semaphore, so they can't starve healthy schemas or exhaust the connection pool.
     """
@@ -44,35 +44,35 @@ class QueryLimits:
 
 
 class QueryLimiter:
-    """Runs the background queries of one schema, one at a time in each line.
+    """Runs the background queries of one schema, one at a time for each priority.
 
     `prepare` is given if the schema's startup checks haven't passed. It runs before each query until it succeeds.
     """
 
-    def __init__(self, limits: Mapping[Line, QueryLimits], prepare: Preparation | None = None) -> None:
+    def __init__(self, limits: Mapping[QueryPriority, QueryLimits], prepare: Preparation | None = None) -> None:
         self._limits = limits
         self._prepare = prepare
-        self._locks = {line: asyncio.Lock() for line in Line}
-        self._failed = set[Line]()
+        self._locks = {priority: asyncio.Lock() for priority in QueryPriority}
+        self._failed = set[QueryPriority]()
         self.verified_at = monotonic()
         """When the version of the schema's tables was last checked."""
 
-    def is_failing(self, line: Line) -> bool:
-        """Return whether the schema isn't prepared, or its last query in this line or its last poll has failed."""
-        return self._prepare is not None or line in self._failed or Line.POLL in self._failed
+    def is_failing(self, priority: QueryPriority) -> bool:
+        """Return whether the schema isn't prepared, or its last query of this priority or its last poll has failed."""
+        return self._prepare is not None or priority in self._failed or QueryPriority.POLL in self._failed
 
     @asynccontextmanager
-    async def permit(self, line: Line) -> AsyncGenerator[None]:
+    async def permit(self, priority: QueryPriority) -> AsyncGenerator[None]:
         """Wait until the block may send a query. Raises the errors of `prepare`."""
-        waits_in = line if self._prepare is None else Line.UPKEEP  # one preparation at a time
-        limits = self._limits[waits_in]
-        async with self._locks[waits_in], limits.failing if self.is_failing(line) else limits.healthy():
+        effective = priority if self._prepare is None else QueryPriority.UPKEEP  # one preparation at a time
+        limits = self._limits[effective]
+        async with self._locks[effective], limits.failing if self.is_failing(priority) else limits.healthy():
             try:
                 if self._prepare is not None:
-                    await in_line(Line.BLOCKED, self._prepare())
+                    await with_priority(QueryPriority.BLOCKED, self._prepare())
                     self._prepare = None
                 yield
             except Exception:
-                self._failed.add(line)
+                self._failed.add(priority)
                 raise
-            self._failed.discard(line)
+            self._failed.discard(priority)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rowlock.errors import DatabaseUnavailable
-from rowlock.store.connections.lines import Line, in_line
+from rowlock.store.connections.lines import QueryPriority, with_priority
 
 if TYPE_CHECKING:
     from rowlock.store.connections.database import Database
@@ -16,14 +16,16 @@ T = TypeVar("T")
 RETRY_S = 0.5
 
 
-async def with_timeout(db: Database, statement: Awaitable[T], seconds: float, line: Line | None = None) -> T:
+async def with_timeout(
+    db: Database, statement: Awaitable[T], seconds: float, priority: QueryPriority | None = None
+) -> T:
     """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable.
 
-    With a `line`, it uses the worker's connections.
+    With a `priority`, it uses the worker's connections.
     """
     try:
-        if line is not None:
-            return await in_line(line, statement, db.within(seconds))
+        if priority is not None:
+            return await with_priority(priority, statement, db.within(seconds))
         async with db.within(seconds):
             return await statement
     except TimeoutError:
