@@ -17,7 +17,7 @@ from rowlock.features.schedules.sql import NEXT_AT
 from rowlock.features.steps.positions import count_positions
 from rowlock.store import schema
 from rowlock.store.admin.counts import REST, survey
-from rowlock.store.admin.in_turn import in_turn
+from rowlock.store.admin.ordered_backlog import startable_backlog
 from rowlock.store.admin.stalled import due_versions, parked_jobs
 from rowlock.store.jobs import backlog, sagas
 from rowlock.store.jobs.leases import JobLeases
@@ -164,7 +164,7 @@ def test_a_queue_with_ordered_jobs_waits_since_its_oldest_other_job(table: JobTa
     for wait_key, oldest in {READY: NOON - HOUR, LIMITED: NOON - 2 * HOUR}.items():
         table.add(wait_key=wait_key)
         table.add(wait_key=wait_key, run_at=oldest)
-        assert table.db.run(in_turn, "default", NOON).oldest == oldest
+        assert table.db.run(startable_backlog, "default", NOON).oldest == oldest
 
 
 def test_a_queue_table_waits_since_its_oldest_due_row(app_factory: Callable[..., App], database: Database) -> None:

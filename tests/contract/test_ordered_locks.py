@@ -14,7 +14,7 @@ from rowlock.errors import ArgumentError, DeclarationError, StepError
 from rowlock.features.order import sql as order_sql
 from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
-from rowlock.store.admin import in_turn
+from rowlock.store.admin import ordered_backlog
 from rowlock.store.jobs import limited
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import LIMITED, OUT_OF_TURN, JobVersion
@@ -476,7 +476,7 @@ def test_an_autoscaler_sees_the_job_of_a_killed_worker(app: App, live: JobTable)
 @pytest.mark.sql
 def test_many_lines_that_advance_are_a_backlog(app: App, live: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: F7, O8
-    monkeypatch.setattr(in_turn, "MAX_LINES", 2)
+    monkeypatch.setattr(ordered_backlog, "MAX_LINES", 2)
     for lock, kind in (("a", "out_of_turn"), ("b", "out_of_turn"), ("c", "backlog")):
         add(live, lock=lock, state="succeeded", finished_at=live.now())
         add(live, lock=lock, run_at=live.now() - HOUR)

@@ -31,7 +31,7 @@ def ended(table: JobTable, number: int) -> list[int]:
     return table.add(number, state="succeeded", created_at=at, run_at=at, finished_at=at, attempt=1)
 
 
-def turn_of(table: JobTable) -> sweep_lease.SweepLease:
+def sweep_lease_of(table: JobTable) -> sweep_lease.SweepLease:
     taken = table.db.run(sweep_lease.take, "one", EVERY, early=True)
     assert taken is not None
     return taken
@@ -53,7 +53,7 @@ def test_a_record_that_is_replayed_between_check_and_deletion_survives(table: Jo
     assert page.keys == [(first,), (second,), (third,)]
     table.change(first, state="pending", finished_at=None)
     table.change(second, finished_at=table.now())  # it ran again, and ended just now
-    assert remove(table.db, page.keys, turn_of(table))() == 1
+    assert remove(table.db, page.keys, sweep_lease_of(table))() == 1
     assert left(table) == [first, second]
 
 
@@ -66,7 +66,7 @@ def test_a_row_that_somebody_holds_is_skipped_and_waited_for_by_nobody(table: Jo
     page = table.db.run(sweep.find_due, subject(table.db), 0, None)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=ids[2])
-        assert remove(table.db, page.keys, turn_of(table))() == 4
+        assert remove(table.db, page.keys, sweep_lease_of(table))() == 4
         blocker.execute("UPDATE rowlock_job SET state = 'pending', finished_at = NULL WHERE id = :id", id=ids[2])
         blocker.commit()
     assert [row.id for row in table.rows() if row.state != "dead"] == [ids[2]]
@@ -79,7 +79,7 @@ def test_a_replay_that_holds_the_file_is_seen_by_the_deletion_that_waited_for_it
     # contract: N3, L2
     first, second = ended(table, 2)
     page = table.db.run(sweep.find_due, subject(table.db), 0, None)
-    taken = turn_of(table)
+    taken = sweep_lease_of(table)
     with Blocker(database) as blocker:
         blocker.execute("UPDATE rowlock_job SET state = 'pending', finished_at = NULL WHERE id = :id", id=first)
         late = in_background(remove(table.db, page.keys, taken))
@@ -93,7 +93,7 @@ def test_a_replay_that_holds_the_file_is_seen_by_the_deletion_that_waited_for_it
 def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 600)
-    other, taken = table.another(), turn_of(table)
+    other, taken = table.another(), sweep_lease_of(table)
     keys = [(id_,) for id_ in ids]
 
     def all_of_them(db: Store, parts: list[list[Any]]) -> int:
@@ -112,7 +112,7 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
 def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)
-    mine = turn_of(table)
+    mine = sweep_lease_of(table)
     table.db.run(sweep_lease.release, mine, timedelta(0), {})
     assert table.another().run(sweep_lease.take, "two", EVERY, early=True) is not None
     with pytest.raises(sweep_lease.SweepLeaseLost):
@@ -124,7 +124,7 @@ def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
 def test_a_batch_whose_jobs_were_all_replayed_sends_no_delete(table: JobTable, has_ended_again: bool) -> None:
     # contract: N3
     [id_] = ended(table, 1)
-    taken = turn_of(table)
+    taken = sweep_lease_of(table)
     if has_ended_again:
         table.change(id_, finished_at=table.now())
     else:

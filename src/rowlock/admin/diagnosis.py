@@ -22,7 +22,7 @@ from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.counts import MAX_ROWS, REST, survey
 from rowlock.store.admin.failures import FailureSummary, failures
-from rowlock.store.admin.in_turn import first_of_stopped_line, has_ordered_jobs, in_turn
+from rowlock.store.admin.ordered_backlog import first_of_stopped_line, has_ordered_jobs, startable_backlog
 from rowlock.store.admin.stalled import MAX_FOUND, DueVersion, due_versions, held_locks, overruns, parked_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
@@ -199,7 +199,7 @@ class Diagnosis:
         name = queue.name
         due = queue.pending.due
         may_be_ordered = not queue.table and self._has_ordered_jobs
-        could_start = in_turn(self._conn, self._db, name, self._now) if may_be_ordered else None
+        could_start = startable_backlog(self._conn, self._db, name, self._now) if may_be_ordered else None
         if could_start is None:
             return self._backlog(queue, due, self._due(queue), command)
         if could_start.oldest is not None and self._older(could_start.oldest, self._max_wait):

@@ -139,7 +139,7 @@ class ConnectionDatabase(Database):
         self.schema = self.dialect.catalog.test_schema(self.url, schema)
         self.connection = connection
         self.saves_schemas = False
-        self._turn = threading.RLock()
+        self._connection_lock = threading.RLock()
         if not connection.in_transaction():
             connection.begin()
         raw: Any = connection.connection.dbapi_connection
@@ -196,7 +196,7 @@ class ConnectionDatabase(Database):
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function(conn, db, …)` on the test's connection, in this thread, one at a time."""
         with (
-            self._turn,
+            self._connection_lock,
             translated(self),
             qualifying(self.connection, self),
             self.dialect.connector.reading_times(self.connection),
@@ -207,7 +207,7 @@ class ConnectionDatabase(Database):
 
     def application_offsets(self, moments: Sequence[datetime]) -> Offsets:
         """Return the UTC offsets of the test's session at these moments."""
-        with self._turn:
+        with self._connection_lock:
             return self.dialect.time_zones.session_offsets(self.connection, moments)
 
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:

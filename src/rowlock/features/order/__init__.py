@@ -1,1 +1,1 @@
-"""Ordered locks: release a job whose predecessor has ended without a claim. `store/jobs/turns.py` keeps the order."""
+"""Ordered locks: release a job whose predecessor has ended without a claim. See `store/jobs/ordering.py`."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs import turns
+from rowlock.store.jobs import ordering
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import OUT_OF_TURN, cached_text
 
@@ -31,18 +31,18 @@ class ReleasedPage(NamedTuple):
 
 def any_ordered(db: SqlContext) -> str:
     """Return a probe's query that selects the current time if an ordered job is unfinished."""
-    return f"SELECT {db.dialect.scan_now(db)} {turns.ordered_jobs(db)} LIMIT 1"
+    return f"SELECT {db.dialect.scan_now(db)} {ordering.ordered_jobs(db)} LIMIT 1"
 
 
 def release_behind(conn: Connection, db: SqlContext, ended: Sequence[int]) -> set[str]:
     """Release the two oldest jobs of these jobs' ordered locks. Return the queues of those that were parked."""
-    first = turns.in_line(conn, db, ended)
+    first = ordering.ids_at_position(conn, db, ended)
     if not first:
         return set()
     # The oldest may be running. Then its claim has released the job that has now ended, and not the one behind that.
-    second = turns.in_line(conn, db, first.keys(), place=2)
+    second = ordering.ids_at_position(conn, db, first.keys(), position=2)
     with db.transaction(conn):
-        return turns.release(conn, db, {*first.values(), *second.values()})
+        return ordering.release(conn, db, {*first.values(), *second.values()})
 
 
 def release_first_jobs(conn: Connection, db: SqlContext, after: LockName) -> ReleasedPage:
@@ -51,7 +51,7 @@ def release_first_jobs(conn: Connection, db: SqlContext, after: LockName) -> Rel
     The next page begins with the next lock. So a lock costs at most one page, however many jobs wait for it.
     """
     lock = f"o.{db.dialect.ordered_index.lock}"
-    statement = f"SELECT o.id, {lock} AS name, o.wait_key {turns.ordered_jobs(db, f'{lock} > :after')} LIMIT {PAGE}"
+    statement = f"SELECT o.id, {lock} AS name, o.wait_key {ordering.ordered_jobs(db, f'{lock} > :after')} LIMIT {PAGE}"
     rows = fetch(conn, cached_text(statement), {"after": after})
     first_by_lock: dict[LockName, Any] = {}
     for row in rows:
@@ -60,5 +60,5 @@ def release_first_jobs(conn: Connection, db: SqlContext, after: LockName) -> Rel
     queues = set[str]()
     if parked := [row.id for row in first_by_lock.values() if row.wait_key == OUT_OF_TURN]:
         with db.transaction(conn):
-            queues = turns.release(conn, db, parked)
+            queues = ordering.release(conn, db, parked)
     return ReleasedPage(queues, rows[-1].name if len(rows) == PAGE else START)

@@ -39,12 +39,12 @@ def move(
     subject: SweptTable,
     branch: int,
     keys: Sequence[Key],
-    turn: SweepLease,
+    lease: SweepLease,
     elsewhere: Database | None,
 ) -> Moved:
     """Move those rows that are still due. `elsewhere` is the archive's database, or None if it is the same one."""
     with db.transaction(conn):
-        renew(conn, db, turn)
+        renew(conn, db, lease)
         held = hold(conn, db, subject, branch, keys)
         rows = rows_of(conn, db, subject, branch, held) if held else []
         if not rows:

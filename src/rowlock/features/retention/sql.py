@@ -89,14 +89,14 @@ def key_of(subject: SweptTable, row: Any) -> Key:
 
 
 def remove(
-    conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], turn: SweepLease
+    conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], lease: SweepLease
 ) -> int:
     """Delete those rows that are still due and that nobody else has locked. Return how many.
 
     Raises `SweepLeaseLost`, and the database's errors. Then nothing was deleted.
     """
     with db.transaction(conn):
-        renew(conn, db, turn)
+        renew(conn, db, lease)
         held = hold(conn, db, subject, branch, keys)
         if not held:
             return 0

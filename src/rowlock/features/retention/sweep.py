@@ -85,7 +85,7 @@ class Sweep:
         self,
         db: Database,
         subjects: Sequence[SweptTable],
-        turn: SweepLease,
+        lease: SweepLease,
         *,
         databases: Mapping[str, Database],
         blocking: Blocking,
@@ -94,7 +94,7 @@ class Sweep:
         paced: bool = True,
     ) -> None:
         self._db = db
-        self._turn = turn
+        self._lease = lease
         self._databases = databases
         self._margins = Margins(db, subjects, databases)
         self._blocking = blocking
@@ -103,7 +103,7 @@ class Sweep:
         self._pace = pace
         self._errors: Counter[str] = Counter()
         self._scans = [
-            Scan(subject, branch, turn.position)
+            Scan(subject, branch, lease.position)
             for subject in subjects
             if subject.window is not None
             for branch in range(len(subject.branches))
@@ -263,7 +263,7 @@ class Sweep:
 
     async def _take_all(self, scan: Scan, keys: Sequence[Key]) -> int:
         subject = scan.subject
-        args = (subject, scan.branch, keys, self._turn)
+        args = (subject, scan.branch, keys, self._lease)
         timed = self._pace.write
         fault_points.hit("sweeper")
         if subject.archive is None:

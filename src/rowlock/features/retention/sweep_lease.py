@@ -77,19 +77,19 @@ def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, earl
     return SweepLease(token, _read(stored))
 
 
-def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
+def renew(conn: Connection, db: SqlContext, lease: SweepLease) -> None:
     """Renew the lease. Raises `SweepLeaseLost` if another sweeper has it."""
     now = db.dialect.now(db)
     statement = text(
         f"UPDATE rowlock_sweep SET lease_expires_at = {db.dialect.plus_ms(now, str(whole_ms(LEASE)))}"
         f" WHERE name = '{NAME}' AND token = :token"
     )
-    params = {"token": turn.token} | db.now_params()
-    if conn.execute(statement, params).rowcount != 1 and not _is_mine(conn, turn):
+    params = {"token": lease.token} | db.now_params()
+    if conn.execute(statement, params).rowcount != 1 and not _is_mine(conn, lease):
         raise SweepLeaseLost("Another worker has taken over the sweep, so this one is stopping.")
 
 
-def release(conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta, position: Mapping[str, Any]) -> None:
+def release(conn: Connection, db: SqlContext, lease: SweepLease, pause: timedelta, position: Mapping[str, Any]) -> None:
     """Release the lease. The next sweep is due after `pause`, and resumes at `position`."""
     now = db.dialect.now(db)
     statement = text(
@@ -97,7 +97,7 @@ def release(conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta
         f" next_at = {db.dialect.plus_ms(now, str(whole_ms(pause)))} WHERE name = '{NAME}' AND token = :token"
     )
     stored = msgspec.json.encode(position).decode() if position else None
-    conn.execute(statement, {"token": turn.token, "position": stored} | db.now_params())
+    conn.execute(statement, {"token": lease.token, "position": stored} | db.now_params())
 
 
 def _ensure_row(conn: Connection) -> None:
@@ -107,10 +107,10 @@ def _ensure_row(conn: Connection) -> None:
         conn.execute(schema.sweep.insert().values(name=NAME))
 
 
-def _is_mine(conn: Connection, turn: SweepLease) -> bool:
+def _is_mine(conn: Connection, lease: SweepLease) -> bool:
     # Some drivers count only rows that changed, and a second renewal in the same microsecond changes nothing.
     token = conn.execute(select(schema.sweep.c.token).where(schema.sweep.c.name == NAME)).scalar_one_or_none()
-    return token == turn.token
+    return token == lease.token
 
 
 def _read(stored: str | None) -> Mapping[str, Any]:

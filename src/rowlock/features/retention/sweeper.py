@@ -81,8 +81,8 @@ class Sweeper(Service):
         app = self._app
         fault_points.hit("sweeper")
         await self.query(db.aread(verify_version))  # a database without queues has no heartbeat that would notice
-        turn = await self.query(db.arun(take, self._token, EVERY, early=early))
-        if turn is None:
+        lease = await self.query(db.arun(take, self._token, EVERY, early=early))
+        if lease is None:
             return None
         longest_s = app.settings.job.sweep_ms / 1000
         # Set a deadline, so that a hanging retention guard shows up in the health report.
@@ -95,7 +95,7 @@ class Sweeper(Service):
         sweep = Sweep(
             db,
             subjects,
-            turn,
+            lease,
             databases=app.databases,
             blocking=self._blocking,
             until=begun + longest_s,
@@ -115,7 +115,7 @@ class Sweeper(Service):
             report = replace(report, reclaimed=await self._reclaim())
         fault_points.hit("sweeper")
         pause = EVERY if report.finished else timedelta(seconds=pace.pause_s())
-        await self.query(db.arun(release, turn, pause, sweep.position()))
+        await self.query(db.arun(release, lease, pause, sweep.position()))
         self._report(report)
         return report
 

@@ -95,13 +95,13 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
 
 def _requests(conn: Connection, parent: int, batch: Batch, calls: Calls) -> dict[Job[Any, Any], list[EnqueueRequest]]:
     """Return the calls by job, as members of `batch`. Raises `ArgumentError` if an ordered lock forbids them."""
-    turn = ordered_locks.turn_of(conn, parent) if any(request.ordered for _, request in calls) else None
+    ordered_lock = ordered_locks.ordered_lock_of(conn, parent) if any(request.ordered for _, request in calls) else None
     requests: dict[Job[Any, Any], list[EnqueueRequest]] = {}
     for job, request in calls:
         member = msgspec.structs.replace(request, batch=batch)
-        if turn is not None:
-            ordered_locks.check(job, member, turn)
-            member = ordered_locks.in_workflows_turn(member)
+        if ordered_lock is not None:
+            ordered_locks.check(job, member, ordered_lock)
+            member = ordered_locks.as_unordered(member)
         requests.setdefault(job, []).append(member)
     check_order(requests)
     return requests

@@ -93,11 +93,11 @@ class Marking:
             raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
 
     def _check_ordered_lock(self, job: Job[Any, Any], request: EnqueueRequest) -> Operation[None]:
-        turn: str | None = yield own(lambda conn: ordered_locks.turn_of(conn, self._journal.record.id))
-        if turn is None:
+        ordered_lock: str | None = yield own(lambda conn: ordered_locks.ordered_lock_of(conn, self._journal.record.id))
+        if ordered_lock is None:
             return
         try:
-            ordered_locks.check(job, request, turn)
+            ordered_locks.check(job, request, ordered_lock)
         except RowlockError as error:
             raise StepError(f"Compensation {self._name!r} can't be added. {error}") from None
 

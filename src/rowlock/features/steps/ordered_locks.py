@@ -27,7 +27,7 @@ SELECT CASE WHEN j.ordered = 1 THEN j.lock_name END AS ordered_lock,
   FROM rowlock_job j WHERE j.id = :id""")
 
 
-def turn_of(conn: Connection, job_id: int) -> str | None:
+def ordered_lock_of(conn: Connection, job_id: int) -> str | None:
     """Return the ordered lock of this job, or else of its nearest ancestor that has one."""
     ancestor: int | None = job_id
     while ancestor is not None:
@@ -40,11 +40,11 @@ def turn_of(conn: Connection, job_id: int) -> str | None:
     return None
 
 
-def check(job: Job[Any, Any], request: EnqueueRequest, turn: str) -> None:
-    """Raise `ArgumentError` if a workflow with the ordered lock `turn` could wait forever for this call."""
+def check(job: Job[Any, Any], request: EnqueueRequest, ordered_lock: str) -> None:
+    """Raise `ArgumentError` if a workflow with this `ordered_lock` could wait forever for this call."""
     if not request.ordered:
         return
-    if request.lock not in (None, turn):
+    if request.lock not in (None, ordered_lock):
         raise ArgumentError(
             f"Job {job.name!r} has another ordered lock than the workflow that would wait for it. Two such workflows "
             "could wait for each other forever. Use the workflow's lock, or enqueue the job in a step without waiting."
@@ -56,7 +56,7 @@ def check(job: Job[Any, Any], request: EnqueueRequest, turn: str) -> None:
         )
 
 
-def in_workflows_turn(request: EnqueueRequest) -> EnqueueRequest:
+def as_unordered(request: EnqueueRequest) -> EnqueueRequest:
     """Return a call that still takes its lock, but doesn't wait for older jobs."""
     return msgspec.structs.replace(request, ordered=False)
 
@@ -71,7 +71,7 @@ class CheckBatches:
         """Raise `ArgumentError` if a workflow with an ordered lock waits for one of the batches."""
         for batch_id in sorted(self.batch_ids):
             parent = conn.scalar(select(schema.batch.c.parent_id).where(schema.batch.c.id == batch_id))
-            if parent is not None and turn_of(conn, parent) is not None:
+            if parent is not None and ordered_lock_of(conn, parent) is not None:
                 raise ArgumentError(
                     f"An ordered job can't join batch {batch_id}, because a workflow with an ordered lock waits for "
                     "that batch. They could wait for each other forever. Use ctx.child, or remove batch=."

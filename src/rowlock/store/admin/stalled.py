@@ -17,7 +17,7 @@ from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.counts import name_or_rest, table_of
-from rowlock.store.admin.in_turn import has_ordered_jobs
+from rowlock.store.admin.ordered_backlog import has_ordered_jobs
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED

@@ -2,7 +2,7 @@
 
 One transaction at a time, in all workers together, holds the limit lock and counts the capacity (`capacity.py`). Jobs
 that can't start are parked (`wait_lists.py`), so that they don't crowd the front of the queue. So are ordered jobs that
-must wait for an older one (`turns.py`).
+must wait for an older one (`ordering.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.driver import direct
-from rowlock.store.jobs import turns
+from rowlock.store.jobs import ordering
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.wait_lists import WaitList, WaitLists, delete_if_empty
@@ -107,7 +107,7 @@ class _Claim:
         """Claim at most `limit` jobs."""
         claimed = self._fill_slots(limit)
         if self._started_ordered:  # last, because any round may have parked a successor
-            turns.release_successors(self._conn, self._db, self._started_ordered)
+            ordering.release_successors(self._conn, self._db, self._started_ordered)
         return claimed
 
     def _fill_slots(self, limit: int) -> list[Claimed]:
@@ -195,7 +195,7 @@ class _Claim:
         """Return the jobs that only an older job keeps from starting. The others needn't be checked yet."""
         ordered = [each for each in front if each.ordered and each.lock_name is not None]
         with_capacity = [each for each in ordered if self._capacity.left(each.lock_name, each.limit_name)]
-        return turns.out_of_turn(self._conn, self._db, with_capacity) if with_capacity else set()
+        return ordering.out_of_turn(self._conn, self._db, with_capacity) if with_capacity else set()
 
     def _park(self, choice: _Choice) -> None:
         """Move the jobs that can't start out of the front of the queue."""
@@ -208,7 +208,7 @@ class _Claim:
             if each.id in skipped:
                 self._locked.add(each.id)
         if choice.out_of_turn:
-            self._locked |= turns.park(self._conn, self._db, [each.id for each in choice.out_of_turn])
+            self._locked |= ordering.park(self._conn, self._db, [each.id for each in choice.out_of_turn])
             for each in choice.out_of_turn:
                 self._read_further(each.wait_key)
 

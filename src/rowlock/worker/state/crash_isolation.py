@@ -24,7 +24,7 @@ class CrashIsolation:
         self._line = asyncio.Lock()
         self._waiting = 0
 
-    async def reserve_in_turn(self) -> SuspectPolicy:
+    async def wait_and_reserve(self) -> SuspectPolicy:
         """Like `reserve`, but wait for the claims in flight. A busy queue nearly always has one."""
         self._waiting += 1
         try:

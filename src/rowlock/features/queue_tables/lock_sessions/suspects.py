@@ -93,7 +93,7 @@ class Suspects:
         """Reserve a place for a suspect. Return False if it can't start now."""
         isolation = self._slots.resources.isolation
         held = session.held
-        session.reserved = await isolation.reserve_in_turn()
+        session.reserved = await isolation.wait_and_reserve()
         if level <= session.reserved.max_suspicion and (
             not held.form.counted or await self._connections.run(session, lambda: held.count_start(id_))
         ):

@@ -21,7 +21,7 @@ from rowlock.model.log import log
 from rowlock.model.settlement import Phase, State
 from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
-from rowlock.store.admin.in_turn import has_ordered_jobs, in_turn
+from rowlock.store.admin.ordered_backlog import has_ordered_jobs, startable_backlog
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs import sagas
 from rowlock.store.sql_context import database_now, with_lock_timeout
@@ -196,13 +196,13 @@ def _read(conn: Connection, db: Database) -> _Reading:
     found = counts(conn, db, STATES)
     if any(each.due for each in found) and has_ordered_jobs(conn, db):
         now = database_now(conn, db)
-        found = [_with_age_in_turn(conn, db, each, now) if each.due else each for each in found]
+        found = [_with_startable_age(conn, db, each, now) if each.due else each for each in found]
     return _Reading(found, sagas.stopped(conn, db)[0], counted_at)
 
 
-def _with_age_in_turn(conn: Connection, db: Database, count: Count, now: datetime) -> Count:
+def _with_startable_age(conn: Connection, db: Database, count: Count, now: datetime) -> Count:
     """Leave the wait for a turn out of a queue's age. Autoscalers read it, and no worker can shorten that wait."""
-    could_start = in_turn(conn, db, count.queue, now)
+    could_start = startable_backlog(conn, db, count.queue, now)
     return count if could_start is None else replace(count, oldest=could_start.oldest)
 
 

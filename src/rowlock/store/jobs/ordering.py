@@ -29,18 +29,18 @@ def ordered_jobs(db: SqlContext, condition: str = "") -> str:
     return f"FROM rowlock_job o {hint} WHERE {where} ORDER BY o.{index.lock}, o.id"
 
 
-def id_in_line(db: SqlContext, place: int = 1) -> str:
-    """Return SQL for the id of the oldest unfinished ordered job with the lock of job `t`, or of a later `place`."""
-    return f"(SELECT o.id {ordered_jobs(db, db.dialect.ordered_index.same_lock)} LIMIT 1 OFFSET {place - 1})"
+def id_at_position(db: SqlContext, position: int = 1) -> str:
+    """Return SQL for the id of the oldest unfinished ordered job with the lock of job `t`, or of a later `position`."""
+    return f"(SELECT o.id {ordered_jobs(db, db.dialect.ordered_index.same_lock)} LIMIT 1 OFFSET {position - 1})"
 
 
-def in_line(conn: Connection, db: SqlContext, ids: Collection[int], place: int = 1) -> dict[int, int]:
-    """Return for each of these jobs the id at this `place` among those of its lock. Leave out jobs without one."""
+def ids_at_position(conn: Connection, db: SqlContext, ids: Collection[int], position: int = 1) -> dict[int, int]:
+    """Return for each of these jobs the id at this `position` among those of its lock. Leave out jobs without one."""
     dialect = db.dialect
     found = dict[int, int]()
     for part in batched(list(ids), dialect.max_batch):
         statement = f"""
-SELECT t.id, {id_in_line(db, place)} AS other_id
+SELECT t.id, {id_at_position(db, position)} AS other_id
   FROM rowlock_job t {dialect.index_hints.by_id} WHERE t.id {dialect.in_ids(part)} AND t.ordered = 1"""
         found |= {row.id: row.other_id for row in fetch(conn, uncached(statement)) if row.other_id is not None}
     return found
@@ -49,7 +49,7 @@ SELECT t.id, {id_in_line(db, place)} AS other_id
 def out_of_turn(conn: Connection, db: SqlContext, jobs: Sequence[Candidate]) -> set[int]:
     """Return the ids of those of these ordered jobs that must wait for an older one."""
     one_of_each_lock = {job.lock_name: job.id for job in jobs}
-    first_ids = in_line(conn, db, one_of_each_lock.values()).values()
+    first_ids = ids_at_position(conn, db, one_of_each_lock.values()).values()
     return {job.id for job in jobs}.difference(first_ids)
 
 
@@ -67,7 +67,7 @@ def release(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[str]:
 
 def release_successors(conn: Connection, db: SqlContext, started: Collection[int]) -> None:
     """Release the job that follows each of these ordered jobs, which the open transaction has claimed."""
-    release(conn, db, in_line(conn, db, started, place=2).values())
+    release(conn, db, ids_at_position(conn, db, started, position=2).values())
 
 
 def _move(conn: Connection, db: SqlContext, ids: Collection[int], *, only_if: str, to: str) -> dict[int, str]:

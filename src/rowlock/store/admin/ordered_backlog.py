@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs import turns
+from rowlock.store.jobs import ordering
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import READY
 from rowlock.store.utc_datetime import Instant
@@ -28,7 +28,7 @@ NEAR = 10_000
 """How many ids before a job are searched for its predecessor. No index has the ended jobs of a lock."""
 
 
-class InTurn(NamedTuple):
+class StartableBacklog(NamedTuple):
     """The due jobs of a queue that wait for no older job."""
 
     due: int
@@ -38,10 +38,10 @@ class InTurn(NamedTuple):
 
 def has_ordered_jobs(conn: Connection, db: SqlContext) -> bool:
     """Return whether any job with an ordered lock is unfinished."""
-    return bool(fetch(conn, text(f"SELECT o.id {turns.ordered_jobs(db)} LIMIT 1")))
+    return bool(fetch(conn, text(f"SELECT o.id {ordering.ordered_jobs(db)} LIMIT 1")))
 
 
-def in_turn(conn: Connection, db: SqlContext, queue: str, now: datetime) -> InTurn | None:
+def startable_backlog(conn: Connection, db: SqlContext, queue: str, now: datetime) -> StartableBacklog | None:
     """Count a queue's due jobs that wait for no older job. Return None if none of its due jobs is ordered."""
     params: dict[str, object] = {"queue": queue, "now": db.dialect.to_db(now)}
     groups = _due_groups(conn, db, params)
@@ -51,7 +51,7 @@ def in_turn(conn: Connection, db: SqlContext, queue: str, now: datetime) -> InTu
     firsts = _first_jobs(conn, db, params)
     due = sum(each.jobs for each in unordered) + (firsts[0].jobs if firsts else 0)
     times = [each.oldest for each in unordered] + _wait_starts(conn, db, firsts)
-    return InTurn(due, min((time for time in times if time is not None), default=None))
+    return StartableBacklog(due, min((time for time in times if time is not None), default=None))
 
 
 def _due_groups(conn: Connection, db: SqlContext, params: dict[str, object]) -> Sequence[Any]:
@@ -71,7 +71,7 @@ def _first_jobs(conn: Connection, db: SqlContext, params: dict[str, object]) -> 
     place = f"row_number() OVER (PARTITION BY o.{db.dialect.ordered_index.lock} ORDER BY o.id)"
     statement = text(f"""
 SELECT id, run_at, count(*) OVER () AS jobs
-  FROM (SELECT o.id, o.queue, o.state, o.run_at, {place} AS place {turns.ordered_jobs(db)}) line
+  FROM (SELECT o.id, o.queue, o.state, o.run_at, {place} AS place {ordering.ordered_jobs(db)}) line
  WHERE place = 1 AND state = 'pending' AND queue = :queue AND run_at <= :now
  ORDER BY run_at, id LIMIT {MAX_LINES + 1}""")
     return fetch(conn, statement.columns(run_at=Instant), params)
@@ -99,7 +99,7 @@ def first_of_stopped_line(conn: Connection, db: SqlContext, queue: str, since: d
     first = f"min(o.id) OVER (PARTITION BY o.{db.dialect.ordered_index.lock})"
     old_lines = text(f"""
 SELECT DISTINCT first_id
-  FROM (SELECT o.id, o.queue, o.state, o.run_at, {first} AS first_id {turns.ordered_jobs(db)}) line
+  FROM (SELECT o.id, o.queue, o.state, o.run_at, {first} AS first_id {ordering.ordered_jobs(db)}) line
  WHERE id > first_id AND state = 'pending' AND queue = :queue AND run_at < :since
  ORDER BY first_id LIMIT {MAX_OLD_LINES}""")
     # Any predecessor counts, because the nearest may have been cancelled long before its turn.
