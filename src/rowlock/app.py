@@ -87,7 +87,7 @@ from rowlock.store.connections.caller import (
     sync_connection,
 )
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import GET_CALLER, Operation, Step
+from rowlock.store.connections.operation import GET_CALLER, DbCall, Operation
 from rowlock.store.connections.registry import Databases, configured, current_schema, destination
 from rowlock.store.connections.targets import Target, UrlObject
 from rowlock.store.connections.tenant_database import tenant_name
@@ -602,7 +602,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             self._enqueued(db, job, requests[job], of_job)
         if caller is not None and lost_writes.is_watched(caller):
             created = [job.name for job, of_job in results.items() if any(each.created for each in of_job)]
-            yield Step(lambda conn: lost_writes.expect_commit(conn, db, created))
+            yield DbCall(lambda conn: lost_writes.expect_commit(conn, db, created))
         # The results are grouped by job. Return them in the order of the calls.
         remaining = {job: iter(of_job) for job, of_job in results.items()}
         return [next(remaining[call.job]) for call in calls]

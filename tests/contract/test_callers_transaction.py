@@ -21,7 +21,7 @@ from rowlock.features.schedules.sql import id_of
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.store.connections import operation
-from rowlock.store.connections.operation import On, Operation, Step
+from rowlock.store.connections.operation import DbCall, On, Operation
 from rowlock.testing import TestApp
 from support.drivers import done
 
@@ -369,7 +369,7 @@ async def test_a_conflict_is_retried_only_in_rowlocks_own_transaction(
     db, run = app.databases["default"], operation.arun if is_async else operation.run
 
     def conflicting_once(on: On) -> Operation[str]:
-        return (yield Step(Mock(side_effect=[conflict, "written"]), on))
+        return (yield DbCall(Mock(side_effect=[conflict, "written"]), on))
 
     async with AsyncExitStack() as stack:
         if is_async:

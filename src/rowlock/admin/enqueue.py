@@ -9,7 +9,7 @@ from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.job import Call, insert_policy
 from rowlock.store.admin import audit
 from rowlock.store.connections import operation
-from rowlock.store.connections.operation import ENQUEUE, Operation, Step
+from rowlock.store.connections.operation import ENQUEUE, DbCall, Operation
 from rowlock.store.connections.registry import of_call
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.payload_schemas import save_for_enqueue
@@ -36,7 +36,7 @@ def enqueue_by_hand(app: AppView, call: Call, *, by: str | None) -> Enqueued:
     def steps() -> Operation[Enqueued]:
         parameters = job._definition.parameters
         yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, None)
-        return (yield Step(write))
+        return (yield DbCall(write))
 
     enqueued = operation.run(db, steps(), what=ENQUEUE)
     events.enqueued(app._meter, job.name, db.name, [request], [enqueued])

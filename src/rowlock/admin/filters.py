@@ -45,7 +45,7 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
     Without `restart`, it only lets a replay retry a failed step that other steps have followed.
     """
     progress: Callable[[int], object] | None
-    """Called after each step of 200 jobs with the number changed so far. If it raises, the change stops there."""
+    """Called after each chunk of 200 jobs with the number changed so far. If it raises, the change stops there."""
 
 
 class UpdateOptions(ActionOptions, total=False):

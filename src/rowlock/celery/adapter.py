@@ -38,7 +38,7 @@ class Adapter:
     publisher: Publisher
     revocations: Revocations
     runner: Runner
-    step: Any = None
+    bootstep: Any = None
     """The bootstep of the Celery worker that runs in this process."""
 
     def __init__(self, celery: Any, app: rowlock.App | None) -> None:
@@ -140,7 +140,7 @@ def _guard_other_applications() -> None:
     def guarded(self: Any, name: str, *args: Any, **options: Any) -> Any:
         if "rowlock" not in vars(self) and self is _state.get_current_app():
             # Another service's worker makes its own application the default, and may send whatever it likes.
-            main: Any = next((each.celery for each in _by_app.values() if each.step), _state.default_app)
+            main: Any = next((each.celery for each in _by_app.values() if each.bootstep), _state.default_app)
             is_ours = "rowlock" in vars(main) and name in main.tasks and not name.startswith("celery.")
             if is_ours and not str(self.conf.broker_write_url).startswith("memory:"):  # as in Celery's test fixtures
                 raise DeclarationError(

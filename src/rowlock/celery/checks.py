@@ -70,11 +70,11 @@ def _problems(celery: Any) -> Iterator[str]:
         )
     if any(name in str(conf.worker_pool) for name in ("gevent", "eventlet")):
         yield f"worker_pool is {conf.worker_pool!r}, but Rowlock needs real threads. {_USE_OTHER_POOL}"
-    for step in map(symbol_by_name, celery.steps["consumer"]):
-        if isinstance(step, type) and issubclass(step, bootsteps.ConsumerStep):
+    for bootstep in map(symbol_by_name, celery.steps["consumer"]):
+        if isinstance(bootstep, type) and issubclass(bootstep, bootsteps.ConsumerStep):
             yield (
-                f"The bootstep {step.__name__} consumes messages that aren't tasks, which Rowlock doesn't store. Run "
-                "that consumer in a process of its own, with a connection to its broker."
+                f"The bootstep {bootstep.__name__} consumes messages that aren't tasks, which Rowlock doesn't store. "
+                "Run that consumer in a process of its own, with a connection to its broker."
             )
     for name, task in celery.tasks.items():
         if symbol_by_name(task.Strategy) is not symbol_by_name("celery.worker.strategy:default"):

@@ -20,7 +20,7 @@ from rowlock.celery.publisher import Publisher, Sender, Unsent
 NotStarted = Literal["unstarted", "postponed", "discarded"]
 How = Literal["succeeded", "ignored", "retried", "failed", "rejected", "requeued", "lost", "crashed", NotStarted]
 _raised: ContextVar[dict[str, BaseException | None] | None] = ContextVar("rowlock_celery_raised", default=None)
-steps: dict[int, Any] = {}
+bootsteps: dict[int, Any] = {}
 """The running bootsteps by id. Celery's `current_app` would lead to the last application that a task has created."""
 
 
@@ -43,13 +43,13 @@ class Ended(NamedTuple):
 
 
 def in_pool(
-    step: int, slot: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any
+    bootstep: int, slot: int, attempt: HostedAttempt, trace: Callable[..., Any], name: str, task_id: str, *more: Any
 ) -> Any:
     """Run a task. Celery's pool calls this in place of `trace`, with that function's arguments."""
-    publisher = steps[step].before_task()
+    publisher = bootsteps[bootstep].before_task()
     lease_s = attempt.record.lease_ms / 1000
     call = partial(trace, name, task_id, *more)
-    outage_end = partial(steps[step].outage_end, slot)
+    outage_end = partial(bootsteps[bootstep].outage_end, slot)
     return traced(publisher, attempt, task_id, call, patience_s=lease_s, outage_end=outage_end)
 
 

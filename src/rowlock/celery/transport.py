@@ -86,8 +86,10 @@ class Channel(virtual.Channel):
 
     def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_options: Any) -> None:
         """Pass a queue's tasks to `callback`. Only `celery worker` can consume."""
-        step = self.connection.adapter.step
-        if step is None or not step.consume(queue, lambda message: callback(self.Message(message, channel=self))):
+        bootstep = self.connection.adapter.bootstep
+        if bootstep is None or not bootstep.consume(
+            queue, lambda message: callback(self.Message(message, channel=self))
+        ):
             raise ArgumentError(
                 f"The queue {queue!r} can't be consumed here. Only `celery worker` consumes from Rowlock, so pass the "
                 "queue to it with -Q. To read events, pass their broker with --broker and leave out -A."
@@ -96,19 +98,19 @@ class Channel(virtual.Channel):
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Stop consuming a queue."""
-        if (step := self.connection.adapter.step) and (queue := self._tag_to_queue.pop(consumer_tag, None)):
-            step.cancel(queue)
+        if (bootstep := self.connection.adapter.bootstep) and (queue := self._tag_to_queue.pop(consumer_tag, None)):
+            bootstep.cancel(queue)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Finish the job of a task that the worker has discarded, for example because it has expired."""
-        if step := self.connection.adapter.step:
-            step.discard(delivery_tag, Ended("discarded"))
+        if bootstep := self.connection.adapter.bootstep:
+            bootstep.discard(delivery_tag, Ended("discarded"))
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """End the job of a task that the worker can't start."""
-        if step := self.connection.adapter.step:
+        if bootstep := self.connection.adapter.bootstep:
             reason = "Celery's worker rejected the message, and its log says why"
-            step.discard(delivery_tag, Ended("postponed" if requeue else "rejected", reason))
+            bootstep.discard(delivery_tag, Ended("postponed" if requeue else "rejected", reason))
 
     def _length(self, queue: str | None) -> int:
         try:
@@ -155,11 +157,11 @@ class Transport(virtual.Transport):
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Let the worker's event loop receive the engine's messages."""
-        step = self.adapter.step
-        loop.add_reader(step.fileno(), step.receive)
-        loop.call_repeatedly(WATCH_S, step.watch)
+        bootstep = self.adapter.bootstep
+        loop.add_reader(bootstep.fileno(), bootstep.receive)
+        loop.call_repeatedly(WATCH_S, bootstep.watch)
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Receive the engine's next message, in a worker without an event loop."""
-        self.adapter.step.watch()
-        self.adapter.step.receive(_POLL_S)
+        self.adapter.bootstep.watch()
+        self.adapter.bootstep.receive(_POLL_S)

@@ -74,7 +74,7 @@ class EngineStep(bootsteps.StartStopStep):
         ours, theirs = multiprocessing.Pipe()
         self._pipe = Pipe(ours)
         self._pid = None
-        adapter.step = tracing.steps[id(self)] = self
+        adapter.bootstep = tracing.bootsteps[id(self)] = self
         connection = parent.app.connection_for_write()
         adapter.revocations.events = parent.app.events.Dispatcher(connection, parent.hostname, parent.task_events)
         engine = Engine(app, adapter.revocations, Pipe(theirs), parent.hostname, self._queues, self._slots)
@@ -124,9 +124,9 @@ class EngineStep(bootsteps.StartStopStep):
             parent.exitcode = 1
             self._reader.join()
         self._pipe.connection.close()
-        self._adapter.step = self._adapter.runner.engine = self._adapter.revocations.events = None
+        self._adapter.bootstep = self._adapter.runner.engine = self._adapter.revocations.events = None
         self._hosting.close()
-        del tracing.steps[id(self)]
+        del tracing.bootsteps[id(self)]
         if self._pid is not None:
             with suppress(ChildProcessError):
                 os.waitpid(self._pid, 0)

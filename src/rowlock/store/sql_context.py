@@ -310,15 +310,15 @@ def savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
     if not db.dialect.has_server:  # SQLite rolls back only the failed statement, and RELEASE may commit
         yield
         return
-    conn.exec_driver_sql("SAVEPOINT rowlock_step")
+    conn.exec_driver_sql("SAVEPOINT rowlock_savepoint")
     try:
         yield
     except DBAPIError as error:
         if not (error.connection_invalidated or db.dialect.errors.is_conflict(error)):
-            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_step")
-            conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_step")
+            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_savepoint")
+            conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_savepoint")
         raise
-    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_step")
+    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_savepoint")
 
 
 def rollback(conn: Connection) -> None:

@@ -26,7 +26,7 @@ from rowlock.model.job import Call
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.caller import AMBIENT, Binding, async_connection, sync_connection
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import GET_CALLER, Operation, Step
+from rowlock.store.connections.operation import GET_CALLER, DbCall, Operation
 from rowlock.store.driver.interrupts import cancellable, guarding
 from rowlock.store.payload_schemas import save_for_enqueue
 from rowlock.store.sql_context import begin_writing
@@ -144,21 +144,21 @@ async def _asavepoint(db: Database, caller: Any) -> AsyncGenerator[Any]:
 
 
 def _require_transaction(db: Database) -> Operation[None]:
-    if (yield Step(db.dialect.enqueue.is_autocommit)):
+    if (yield DbCall(db.dialect.enqueue.is_autocommit)):
         raise ConnectionTypeError(
             f"{WHO}: the connection is in autocommit mode, but a batch needs one transaction. Turn autocommit off, or "
             "don't pass a connection."
         )
-    yield Step(lambda conn: begin_writing(conn, db))
+    yield DbCall(lambda conn: begin_writing(conn, db))
 
 
 def _begin(db: Database, then: Call) -> Operation[Batch]:
     parameters = then.job._definition.parameters
     yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, (yield GET_CALLER))
-    id: int = yield Step(lambda conn: callbacks.begin(conn, db, then))
+    id: int = yield DbCall(lambda conn: callbacks.begin(conn, db, then))
     return Batch(id, db.name)
 
 
 def _end_empty(db: Database, batch: Batch, on_empty: Callable[[EnqueuedCallback], None]) -> Operation[None]:
-    if then := (yield Step(lambda conn: end_empty(conn, db, batch.id, callbacks.ROW_FORMAT))):
+    if then := (yield DbCall(lambda conn: end_empty(conn, db, batch.id, callbacks.ROW_FORMAT))):
         on_empty(then)

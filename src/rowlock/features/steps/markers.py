@@ -10,7 +10,7 @@ import msgspec
 from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import children, ordered_locks, sql
 from rowlock.features.steps.application import StepsApp
-from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, own
+from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, on_own_connection
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, key_of
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import EnqueueRequest
@@ -93,7 +93,9 @@ class Marking:
             raise StepError(f"Compensation {self._name!r} has this job's name and key. Use another key for it.")
 
     def _check_ordered_lock(self, job: Job[Any, Any], request: EnqueueRequest) -> Operation[None]:
-        ordered_lock: str | None = yield own(lambda conn: ordered_locks.ordered_lock_of(conn, self._journal.record.id))
+        ordered_lock: str | None = yield on_own_connection(
+            lambda conn: ordered_locks.ordered_lock_of(conn, self._journal.record.id)
+        )
         if ordered_lock is None:
             return
         try:
@@ -126,14 +128,14 @@ class Marking:
         steps = [each._replace(status=StepStatus.DROPPED) for each in journal.outstanding]
         steps.append(journal.new(POINT, StepKind.POINT, StepStatus.DONE))
         journal.note_saga()
-        if not (yield own(lambda conn: sql.pass_point(conn, journal.db, journal.record, steps))):
+        if not (yield on_own_connection(lambda conn: sql.pass_point(conn, journal.db, journal.record, steps))):
             journal.leave(Snooze(0))  # the settlement applies the cancel
         for step in steps:
             journal.saved(step)
 
     def _save(self, *steps: Checkpoint) -> Operation[None]:
         journal = self._journal
-        yield own(lambda conn: sql.save_with_compensations(conn, journal.db, journal.record, steps))
+        yield on_own_connection(lambda conn: sql.save_with_compensations(conn, journal.db, journal.record, steps))
         for step in steps:
             journal.saved(step)
 
@@ -154,5 +156,5 @@ class Marking:
         span = check_span(duration, what="ctx.cancel_after", low=timedelta(0), high=MAX_DELAY, error_class=StepError)
         if POINT_KEY in journal.taken:
             raise StepError("ctx.cancel_after comes after the point of no return, so it can't cancel. Remove it.")
-        yield own(lambda conn: sql.set_deadline(conn, journal.db, journal.record, span))
+        yield on_own_connection(lambda conn: sql.set_deadline(conn, journal.db, journal.record, span))
         journal.has_deadline = True

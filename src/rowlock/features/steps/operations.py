@@ -28,7 +28,7 @@ from rowlock.store.admin import audit
 from rowlock.store.admin.records import MAX_ID
 from rowlock.store.connections.caller import Sync, Write
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import On, Operation, Step, atomically
+from rowlock.store.connections.operation import DbCall, On, Operation, atomically
 from rowlock.store.connections.registry import destination, pick
 from rowlock.store.sql_context import in_snapshot
 from rowlock.store.types import as_str
@@ -181,7 +181,7 @@ class Steps:
 
         def operation() -> Operation[int]:
             found = yield from _find(db, job, receiver)
-            yield Step(lambda conn: sql.send(conn, db, found, signal.name, encoded, dedupe))
+            yield DbCall(lambda conn: sql.send(conn, db, found, signal.name, encoded, dedupe))
             return found
 
         label = f"signal {signal.name!r} to {job.name!r}"
@@ -310,13 +310,13 @@ def _find(db: Database, job: Job[Any, Any], receiver: str | int) -> Operation[in
         holders = db.dialect.enqueue.find_own(conn, job._definition.names, [str(receiver)])
         return [each.id for each in holders if _can_receive(conn, each.id, job)]
 
-    found: list[int] = yield Step(find)
+    found: list[int] = yield DbCall(find)
     if db.dialect.has_server:  # only the caller sees its own enqueues, but its snapshot may be old
-        committed: list[int] = yield Step(find, On.OUTSIDE_SNAPSHOT)
+        committed: list[int] = yield DbCall(find, On.OUTSIDE_SNAPSHOT)
         if found and not committed:
             is_over = (_c.state == State.SUCCEEDED.value) | (_c.compensation == Compensation.RUNNING.value)
             over = select(_c.id).where(_c.id.in_(found), is_over)
-            gone: list[int] = yield Step(lambda conn: list(conn.scalars(over)), On.OUTSIDE_SNAPSHOT)
+            gone: list[int] = yield DbCall(lambda conn: list(conn.scalars(over)), On.OUTSIDE_SNAPSHOT)
             found = [id for id in found if id not in gone]
         found += committed
     if found:

@@ -12,7 +12,7 @@ from rowlock.errors import ArgumentError, CorruptPayload, JobFailed, RowlockErro
 from rowlock.features.steps import children, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.codecs import json_codec, signal_codec
-from rowlock.features.steps.journal import Failure, Journal, own, result_of
+from rowlock.features.steps.journal import Failure, Journal, on_own_connection, result_of
 from rowlock.features.steps.rows import CHILDREN_ENDED, Checkpoint, ChildFailure, Children, StepKind, StepStatus
 from rowlock.model.durations import MAX_DELAY
 from rowlock.model.enqueue_options import instant
@@ -89,7 +89,7 @@ class Waiting:
         step = yield from journal.find(name, StepKind.SLEEP)
         if step is not None and step.status in _OVER:
             return
-        now: datetime = yield own(partial(database_now, db=self._db))
+        now: datetime = yield on_own_connection(partial(database_now, db=self._db))
         is_new = step is None or step.status is not StepStatus.WAITING
         if step is None or is_new:
             end = self._checked_end(sleep.until, "the time" if isinstance(sleep.until, datetime) else "the duration")
@@ -114,7 +114,7 @@ class Waiting:
             deadline = timeout if isinstance(timeout, datetime) else None
         else:  # a replay takes a late signal, or nothing could get the job past a datetime
             deadline = None if saved.status is StepStatus.AGAIN else saved.until
-        found: tuple[sql.Received | None, datetime] = yield own(
+        found: tuple[sql.Received | None, datetime] = yield on_own_connection(
             lambda conn: sql.next_signal(conn, db, journal.record.id, signal, deadline)
         )
         received, now = found
@@ -136,7 +136,7 @@ class Waiting:
                 f"discard the signal with {discard}. Then replay the job."
             ) from None
         journal.check_size(name, done.value)
-        yield own(lambda conn: sql.take_signal(conn, db, journal.record, done, received.id))
+        yield on_own_connection(lambda conn: sql.take_signal(conn, db, journal.record, done, received.id))
         journal.saved(done)
         return value
 
@@ -160,7 +160,7 @@ class Waiting:
                 yield from journal.save(step)
             self._leave(step)
         if batch not in journal.members:
-            journal.members = yield own(lambda conn: children.members(conn, journal.record.id))
+            journal.members = yield on_own_connection(lambda conn: children.members(conn, journal.record.id))
         members = journal.members.get(batch, {})
         value = Children.decode(step.value)
         is_new = step.status is StepStatus.WAITING
@@ -196,7 +196,9 @@ class Waiting:
         journal.check_size(self._name, "")
         parameters = {job._definition.parameters for job, _ in calls}
         yield from save_for_enqueue(db, {each.fingerprint: each.schema for each in parameters}, None)
-        started: children.Started = yield own(lambda conn: children.start(conn, db, journal.record, step, calls))
+        started: children.Started = yield on_own_connection(
+            lambda conn: children.start(conn, db, journal.record, step, calls)
+        )
         journal.saved(started.step)
         for job, results in started.results.items():
             self._app._enqueued(db, job, started.requests[job], results)
@@ -242,7 +244,7 @@ class Waiting:
         journal = self._journal
         waiting = step._replace(status=StepStatus.WAITING, replayed_at=None)
         try:
-            yield own(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
+            yield on_own_connection(lambda conn: children.wait_again(conn, self._db, journal.record, waiting, replay))
         except children.StillCancelling:
             self._leave(step, CANCEL_POLL)
         journal.saved(waiting)

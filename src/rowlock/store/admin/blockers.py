@@ -64,7 +64,7 @@ def _tried(conn: Connection, db: SqlContext, statement: Callable[[], Any]) -> An
     try:
         with db.transaction(conn), savepoint(conn, db):
             result = statement()
-            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_step")
+            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_savepoint")
     except DBAPIError as error:
         if error.connection_invalidated:
             raise

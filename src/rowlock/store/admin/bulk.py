@@ -27,7 +27,7 @@ from rowlock.store.admin.hidden import existing, hidden_jobs, outdated
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
 from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, held_outside
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import On, Operation, Step, atomically
+from rowlock.store.connections.operation import DbCall, On, Operation, atomically
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.jobs.transitions import Transition, choose, unknown_hold
@@ -139,12 +139,12 @@ def one(
         raise no_record(change.db, id)
     check = partial(_check, change=change, id=id)
     try:
-        yield Step(check)
+        yield DbCall(check)
     except (NotFound, InvalidState) as refusal:
         find = partial(existing, change.db) if isinstance(refusal, NotFound) else partial(_changeable, change)
         if not (yield from hidden_jobs(change.db, partial(find, [id]))):
             raise
-        yield Step(check, On.OUTSIDE_SNAPSHOT)
+        yield DbCall(check, On.OUTSIDE_SNAPSHOT)
         if dry_run:  # only a locking read finds the row
             raise outdated(id) from None
     written = yield from _batch(
@@ -233,7 +233,7 @@ def in_batches(
     after: int | None = 0
     entry: int | None = None
     while after is not None:
-        page: IdPage = yield Step(partial(find_page, after))
+        page: IdPage = yield DbCall(partial(find_page, after))
         found, end = page
         ids = sorted({*found, *(id for id in hidden if id > after and (end is None or id <= end))})
         after = end
@@ -260,14 +260,14 @@ def _batch(
     held = dict(planned_keys)
     unseen: list[int] = []
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
-        rows: list[ChosenJob] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
+        rows: list[ChosenJob] = yield DbCall(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
-        unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
+        unseen = yield DbCall(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
     write = partial(_write, change=change, filter=filter, held=held, entry=entry, audit=audit, dry_run=dry_run)
-    written: _Written = (yield Step(write)) if dry_run else (yield from atomically(change.db, write))
+    written: _Written = (yield DbCall(write)) if dry_run else (yield from atomically(change.db, write))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
-        yield Step(lambda conn: forget(conn, change.db, late))
+        yield DbCall(lambda conn: forget(conn, change.db, late))
     return written
 
 

@@ -34,7 +34,7 @@ from rowlock.store.admin.bulk import (
 from rowlock.store.admin.hidden import existing, hidden_jobs
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import On, Operation, Step, atomically
+from rowlock.store.connections.operation import DbCall, On, Operation, atomically
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import needed
 from rowlock.store.jobs import own_cancels, sagas, transitions
@@ -125,7 +125,7 @@ def cancel_all(
 
     hidden: list[int] = []
     if names_jobs(filter) and db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
-        hidden = yield Step(partial(all_pages, page), On.OUTSIDE_SNAPSHOT)
+        hidden = yield DbCall(partial(all_pages, page), On.OUTSIDE_SNAPSHOT)
     elif names_jobs(filter):
         hidden = yield from hidden_jobs(db, partial(all_pages, page), len(filter.ids) if filter.ids else None)
     total = yield from in_batches(page, hidden, next_batch, limit, progress)
@@ -181,7 +181,7 @@ def _batch(
     rows = yield from _current(db, ids)
     refused: dict[int, str] = {}
     if not force:
-        refused = yield Step(lambda conn: _refusals(conn, db, rows))
+        refused = yield DbCall(lambda conn: _refusals(conn, db, rows))
 
     planned: dict[int, State] = {}
     for id, row in rows.items():
@@ -202,18 +202,18 @@ def _batch(
 
 def _needed(db: Database, ids: list[int]) -> Operation[dict[int, str]]:
     """Return the jobs that only `force` may cancel, such as a saga's compensations, each with the reason."""
-    found: dict[int, str] = yield Step(lambda conn: needed(conn, db, ids))
+    found: dict[int, str] = yield DbCall(lambda conn: needed(conn, db, ids))
     if db.dialect.enqueue.checks_keys_on_own_connection:  # as in `_current`
-        found.update((yield Step(lambda conn: needed(conn, db, ids), On.OUTSIDE_SNAPSHOT)))
+        found.update((yield DbCall(lambda conn: needed(conn, db, ids), On.OUTSIDE_SNAPSHOT)))
     return found
 
 
 def _current(db: Database, ids: list[int]) -> Operation[Rows]:
     """Return the jobs' rows, without a lock."""
-    rows: Rows = yield Step(lambda conn: _rows(conn, db, ids))
+    rows: Rows = yield DbCall(lambda conn: _rows(conn, db, ids))
     if db.dialect.enqueue.checks_keys_on_own_connection:
         # Read on both connections: the caller's snapshot may be stale, but only it has the caller's own changes.
-        outside: list[Any] = yield Step(lambda conn: list(_rows(conn, db, ids).values()), On.OUTSIDE_SNAPSHOT)
+        outside: list[Any] = yield DbCall(lambda conn: list(_rows(conn, db, ids).values()), On.OUTSIDE_SNAPSHOT)
         pending = {id for id, row in rows.items() if row.state == State.PENDING}
         rows |= {row.id: row for row in outside if row.state == State.RUNNING or row.id not in pending}
     return rows

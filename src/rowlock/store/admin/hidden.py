@@ -13,7 +13,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import TransactionConflict
 from rowlock.model.batched import batched
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import GET_CALLER, On, Operation, Step
+from rowlock.store.connections.operation import GET_CALLER, DbCall, On, Operation
 from rowlock.store.dialects.base import fetch
 from rowlock.store.types import uncached
 
@@ -27,12 +27,12 @@ def hidden_jobs(
     hidden. Raises `TransactionConflict` for such a job, and for any on PostgreSQL. `at_most` is the number of jobs that
     `find` can return, if it is known.
     """
-    if (yield GET_CALLER) is None or not (yield Step(db.dialect.enqueue.keeps_snapshot)):
+    if (yield GET_CALLER) is None or not (yield DbCall(db.dialect.enqueue.keeps_snapshot)):
         return []
-    seen: Collection[int] = yield Step(find)
+    seen: Collection[int] = yield DbCall(find)
     if len(seen) == at_most:
         return []
-    rows: list[Any] = yield Step(lambda conn: _unlocked(conn, db, {*find(conn)} - {*seen}), On.OUTSIDE_SNAPSHOT)
+    rows: list[Any] = yield DbCall(lambda conn: _unlocked(conn, db, {*find(conn)} - {*seen}), On.OUTSIDE_SNAPSHOT)
     for row in rows:
         if not (db.dialect.enqueue.checks_keys_on_own_connection and row.is_new):
             raise outdated(row.id)

@@ -18,7 +18,7 @@ from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import On, Operation, Step
+from rowlock.store.connections.operation import DbCall, On, Operation
 from rowlock.store.jobs.capacity import in_work, read_numbers
 from rowlock.store.sql_context import SqlContext, database_now
 
@@ -129,8 +129,8 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         with db.limit_lock(conn):
             write(conn)
 
-    if (yield Step(lambda conn: db.in_transaction(conn) or db.dialect.enqueue.is_autocommit(conn))):
-        yield Step(write_alone, On.OWN)
+    if (yield DbCall(lambda conn: db.in_transaction(conn) or db.dialect.enqueue.is_autocommit(conn))):
+        yield DbCall(write_alone, On.OWN)
     else:  # `limit_lock` can't be used, because it would commit the caller's transaction
-        yield Step(db.take_limit_lock)
-        yield Step(lambda conn: write(conn, from_snapshot=db.dialect.enqueue.reads_snapshot(conn)))
+        yield DbCall(db.take_limit_lock)
+        yield DbCall(lambda conn: write(conn, from_snapshot=db.dialect.enqueue.reads_snapshot(conn)))

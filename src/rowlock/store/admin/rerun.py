@@ -18,7 +18,7 @@ from rowlock.store import schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.replay import RunAgain
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
-from rowlock.store.connections.operation import Operation, Step
+from rowlock.store.connections.operation import DbCall, Operation
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import sagas
 from rowlock.store.jobs.enqueue import insert_jobs
@@ -40,7 +40,7 @@ class Rerun(RunAgain):
 
     @override
     def begin(self) -> Operation[None]:
-        self._max_id = yield Step(lambda conn: conn.execute(select(func.max(schema.job.c.id))).scalar() or 0)
+        self._max_id = yield DbCall(lambda conn: conn.execute(select(func.max(schema.job.c.id))).scalar() or 0)
 
     @override
     def among(self) -> list[ColumnElement[bool]]:

@@ -14,7 +14,7 @@ from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.records import not_due
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
-from rowlock.store.connections.operation import Operation, Step
+from rowlock.store.connections.operation import DbCall, Operation
 from rowlock.store.jobs.transitions import RUN_NOW
 from rowlock.store.sql_context import database_now
 
@@ -30,7 +30,7 @@ class RunNow(Change):
 
     @override
     def begin(self) -> Operation[None]:
-        self._now = yield Step(lambda conn: database_now(conn, self.db))
+        self._now = yield DbCall(lambda conn: database_now(conn, self.db))
 
     @override
     def among(self) -> list[ColumnElement[bool]]:

@@ -19,7 +19,7 @@ from rowlock.store.admin.hidden import hidden_jobs, outdated
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import Operation, Step
+from rowlock.store.connections.operation import DbCall, Operation
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.transitions import ACTIVE, REJOIN, UPDATE
 from rowlock.store.sql_context import database_now
@@ -33,7 +33,7 @@ def find_one(db: Database, by_key: Filter) -> Operation[int]:
         return among(conn, db, ACTIVE, (), key_holders(conn, db, by_key))
 
     hidden = yield from hidden_jobs(db, find)
-    seen: list[int] = yield Step(find)
+    seen: list[int] = yield DbCall(find)
     if hidden and seen:  # the job in the snapshot may have ended
         raise outdated(hidden[0])
     if not (ids := seen or hidden):

@@ -21,7 +21,7 @@ from rowlock.store.connections import lost_writes
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.bind_blocks import current_blocks, open_block
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import CHANGE, ENQUEUE, GET_CALLER, Operation, Step
+from rowlock.store.connections.operation import CHANGE, ENQUEUE, GET_CALLER, DbCall, Operation
 from rowlock.store.dialects.drivers import driver_of
 from rowlock.store.driver.interrupts import cancellable
 from rowlock.store.driver_errors import inactive_transaction_error
@@ -165,7 +165,7 @@ class Write(Generic[T]):
             self.binding.note_write(f"made a change ({label})")
         caller = yield GET_CALLER
         if caller and lost_writes.is_watched(caller):
-            yield Step(lambda conn: lost_writes.expect_commit(conn, self.db, [label], "A change ({})"))
+            yield DbCall(lambda conn: lost_writes.expect_commit(conn, self.db, [label], "A change ({})"))
         return result
 
 

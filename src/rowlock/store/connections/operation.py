@@ -1,6 +1,6 @@
 """Run the same operation from sync or async code, on Rowlock's connection or in a caller's transaction.
 
-An operation is a generator. It yields steps, each a sync function of a connection, and gets back what the function
+An operation is a generator. It yields `DbCall`s, each a sync function of a connection, and gets back what the function
 returned, or the exception that it raised. Only `run` and `arun` know whether the caller is sync.
 """
 
@@ -44,45 +44,45 @@ ENQUEUE = "an enqueue"
 
 
 class On(Enum):
-    """Where a step runs."""
+    """Where a call runs."""
 
     CALLER = auto()
     """Run in the caller's transaction, or in a short transaction of Rowlock's own if there is no caller."""
     OUTSIDE_SNAPSHOT = auto()
     """Run on Rowlock's own connection, to see commits that the caller's snapshot hides.
 
-    Without a caller, the step isn't run, and its result is an empty list.
+    Without a caller, the call isn't run, and its result is an empty list.
     """
     OWN = auto()
-    """Always run on Rowlock's own connection. The step must begin a transaction itself if needed."""
+    """Always run on Rowlock's own connection. The call must begin a transaction itself if needed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class DbCall:
     """A function to run on a connection. In Rowlock's own transactions, it is retried after a conflict."""
 
     work: Callable[[Connection], Any]
     on: On = On.CALLER
 
 
-Operation = Generator[Step, Any, T]
-GET_CALLER = Step(lambda conn: conn)
-"""The step whose result is the caller's connection, or None. It opens no connection."""
+Operation = Generator[DbCall, Any, T]
+GET_CALLER = DbCall(lambda conn: conn)
+"""The call whose result is the caller's connection, or None. It opens no connection."""
 
 
 def run(db: Database, operation: Operation[T], caller: Connection | None = None, *, what: str = CHANGE) -> T:
     """Run an operation to its end, in the caller's transaction if there is one.
 
-    Raises what its steps raise, and DatabaseBusy, TransactionConflict, WrongDatabase or NotMigrated. `what` names the
+    Raises what its calls raise, and DatabaseBusy, TransactionConflict, WrongDatabase or NotMigrated. `what` names the
     operation in their messages. An `ENQUEUE` must include `check_database` itself, which can save a statement.
     """
 
-    async def do(step: Step) -> Any:
-        if step is GET_CALLER:
+    async def do(call: DbCall) -> Any:
+        if call is GET_CALLER:
             return caller
-        if caller is not None and step.on is On.CALLER:
-            return step.work(caller)
-        return db.run(_do, step)
+        if caller is not None and call.on is On.CALLER:
+            return call.work(caller)
+        return db.run(_do, call)
 
     if caller is not None and what != ENQUEUE:
         operation = _in_same_database(db, operation)
@@ -95,7 +95,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
             rowlock_writing(caller),
             nullcontext() if caller is None else guarding(caller),
         ):
-            _run_steps(db, operation, do, what=what, caller=caller, is_patient=is_patient).send(None)
+            _run_calls(db, operation, do, what=what, caller=caller, is_patient=is_patient).send(None)
     except StopIteration as ended:  # always raised, because `do` never suspends
         return ended.value
     raise AssertionError("a sync operation has waited")
@@ -111,34 +111,34 @@ async def arun(
 ) -> T:
     """`run` for async code. A caller that tries again by itself after a lock timeout isn't patient."""
 
-    async def do(step: Step) -> Any:
-        if step is GET_CALLER:
+    async def do(call: DbCall) -> Any:
+        if call is GET_CALLER:
             return caller and caller.sync_connection
-        if caller is not None and step.on is On.CALLER:
-            return await cancellable(caller.run_sync(step.work))
-        if step.on is On.OUTSIDE_SNAPSHOT:
-            return await db.aread_concurrently(_do, step)
-        return await db.arun(_do, step)
+        if caller is not None and call.on is On.CALLER:
+            return await cancellable(caller.run_sync(call.work))
+        if call.on is On.OUTSIDE_SNAPSHOT:
+            return await db.aread_concurrently(_do, call)
+        return await db.arun(_do, call)
 
     if caller is not None and what != ENQUEUE:
         operation = _in_same_database(db, operation)
     conn = None if caller is None else caller.sync_connection
     with qualifying(conn, db), db.dialect.connector.reading_times(conn), rowlock_writing(conn):
-        return await _run_steps(db, operation, do, what=what, caller=conn, is_patient=is_patient)
+        return await _run_calls(db, operation, do, what=what, caller=conn, is_patient=is_patient)
 
 
-async def _run_steps(
+async def _run_calls(
     db: Database,
     operation: Operation[T],
-    do: Callable[[Step], Awaitable[Any]],
+    do: Callable[[DbCall], Awaitable[Any]],
     *,
     what: str,
     caller: Connection | None,
     is_patient: bool,
 ) -> T:
-    """Run each step, and send its result or exception back into the generator. Retry it if `_may_repeat` allows.
+    """Run each call, and send its result or exception back into the generator. Retry it if `_may_repeat` allows.
 
-    With `is_patient`, a call from a handler also retries its own transaction after a server's lock timeout, for up to
+    With `is_patient`, a handler's operation also retries its own transaction after a server's lock timeout, for up to
     one lease period.
     """
     joined = caller is not None
@@ -149,20 +149,20 @@ async def _run_steps(
     with _explained(db, what, caller, failed_on=lambda: failed_on):
         tries = 0
         try:
-            step = next(operation)
+            call = next(operation)
             while True:
                 try:
-                    if step.on is On.OUTSIDE_SNAPSHOT and not joined:  # without a caller, no snapshot hides anything
+                    if call.on is On.OUTSIDE_SNAPSHOT and not joined:  # without a caller, no snapshot hides anything
                         result: Any = []
                     else:
-                        result = await do(step)
+                        result = await do(call)
                 except BaseException as error:  # noqa: BLE001 - retried, or thrown into the generator
                     tries += 1
-                    failed_on = step.on
-                    if not _may_repeat(db, step, error, tries, joined=joined, since=patient_since):
-                        step = operation.throw(error)
+                    failed_on = call.on
+                    if not _may_repeat(db, call, error, tries, joined=joined, since=patient_since):
+                        call = operation.throw(error)
                 else:
-                    step = operation.send(result)
+                    call = operation.send(result)
                     tries = 0
         except StopIteration as ended:
             return ended.value
@@ -170,7 +170,7 @@ async def _run_steps(
 
 def _after_version_check(db: Database, operation: Operation[T]) -> Operation[T]:
     try:
-        yield Step(lambda conn: migrations.verify_version(conn, db), On.OWN)
+        yield DbCall(lambda conn: migrations.verify_version(conn, db), On.OWN)
     except DBAPIError as error:
         if db.dialect.errors.code(error) not in db.dialect.errors.denials:  # a user may have only the job table
             raise
@@ -189,13 +189,13 @@ def _with_own_planner(db: Database, operation: Operation[T]) -> Operation[T]:
     An enqueue saves these two statements. PostgreSQL plans its lookups anew each time, because they take arrays.
     """
     planner = db.dialect.connector.planner
-    previous = yield Step(planner.use)
+    previous = yield DbCall(planner.use)
     if not previous:  # this database has no such settings
         return (yield from operation)
-    restore = Step(lambda conn: planner.restore(conn, previous))
+    restore = DbCall(lambda conn: planner.restore(conn, previous))
     try:
         result = yield from operation
-    except GeneratorExit:  # nobody would run another step
+    except GeneratorExit:  # nobody would run another call
         raise
     except BaseException:  # the caller may catch it, and go on
         with suppress(SQLAlchemyError):  # the transaction has failed, and its rollback will restore the settings
@@ -207,20 +207,20 @@ def _with_own_planner(db: Database, operation: Operation[T]) -> Operation[T]:
 
 def check_database(db: Database) -> Operation[None]:
     """Check that the caller's connection points to `db`. Raises `WrongDatabase`."""
-    if not (yield Step(lambda conn: is_same_installation(conn, db))):
+    if not (yield DbCall(lambda conn: is_same_installation(conn, db))):
         try:  # the cached id is stale if the tables were recreated
-            installation = yield Step(lambda conn: migrations.verify(conn, db), On.OUTSIDE_SNAPSHOT)
+            installation = yield DbCall(lambda conn: migrations.verify(conn, db), On.OUTSIDE_SNAPSHOT)
             db.installation = installation
         except DBAPIError as error:
             # A SQLite file that isn't in WAL mode yet can't be read while the caller writes to it.
             if db.installation is None and db.dialect.errors.is_lock_timeout(error):
                 raise not_migrated(db) from error
             raise
-        yield Step(lambda conn: require(conn, db))
+        yield DbCall(lambda conn: require(conn, db))
 
 
 def atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
-    """Run `work` as a step. If the caller's connection is in autocommit mode, use a transaction of Rowlock's own."""
+    """Run `work` as one call. If the caller's connection is in autocommit mode, use a transaction of Rowlock's own."""
 
     def unless_autocommit(conn: Connection) -> list[T]:
         if not db.in_transaction(conn):
@@ -229,25 +229,25 @@ def atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
             begin_writing(conn, db)
         return [work(conn)]
 
-    done: list[T] = yield Step(unless_autocommit)
+    done: list[T] = yield DbCall(unless_autocommit)
     if done:
         return done[0]
-    return (yield Step(lambda conn: _do(conn, db, Step(work)), On.OWN))
+    return (yield DbCall(lambda conn: _do(conn, db, DbCall(work)), On.OWN))
 
 
-def _do(conn: Connection, db: Database, step: Step) -> Any:
-    if step.on is not On.CALLER:
-        return step.work(conn)
+def _do(conn: Connection, db: Database, call: DbCall) -> Any:
+    if call.on is not On.CALLER:
+        return call.work(conn)
     with db.transaction(conn):
-        return step.work(conn)
+        return call.work(conn)
 
 
-def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, joined: bool, since: float) -> bool:
-    """Return whether to retry the step, after a conflict, a lock timeout or an idle timeout.
+def _may_repeat(db: Database, call: DbCall, error: BaseException, tries: int, *, joined: bool, since: float) -> bool:
+    """Return whether to retry the call, after a conflict, a lock timeout or an idle timeout.
 
     Only Rowlock's own transactions are retried. `since` is the monotonic time from which waiting for locks counts.
     """
-    is_own_transaction = step.on is On.OWN or (step.on is On.CALLER and not joined)
+    is_own_transaction = call.on is On.OWN or (call.on is On.CALLER and not joined)
     if not is_own_transaction:
         return False
     errors = db.dialect.errors

@@ -40,7 +40,7 @@ def cancellable(call: Awaitable[T]) -> Generator[Any, None, T]:
     This steps through the call as a task would, because a task of its own would slow down every statement.
     A timeout inside the call cancels the task, too. But it takes that back, so the task's count tells the two apart.
     """
-    steps = call.__await__()
+    generator = call.__await__()
     task = cast("asyncio.Task[Any]", asyncio.current_task())
     loop = task.get_loop()
     earlier = task.cancelling()
@@ -48,7 +48,7 @@ def cancellable(call: Awaitable[T]) -> Generator[Any, None, T]:
     again_at = 0.0
     try:
         while True:
-            future = steps.send(None) if thrown is None else steps.throw(thrown)
+            future = generator.send(None) if thrown is None else generator.throw(thrown)
             if cancelled is not None and task.cancelling() <= earlier:
                 cancelled = None
             timer = loop.call_at(again_at, future.cancel) if cancelled and future is not None else None

@@ -19,7 +19,7 @@ from rowlock.model.job import Job, insert_policy
 from rowlock.model.job_options import InsertPolicy
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.installation import write_if_checked
-from rowlock.store.connections.operation import On, Operation, Step, check_database
+from rowlock.store.connections.operation import DbCall, On, Operation, check_database
 from rowlock.store.feature import EnqueueWrites, NewJobs
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.jobs.own_cancels import ReplacementGuard, guard_for
@@ -57,16 +57,16 @@ def enqueue(db: Database, requests: Requests, caller: Connection | None = None) 
     # A `windowed` insert has a `dedupe_for` window. It may have to delete its row again, as a late duplicate.
     has_several_statements = has_several_parts or first.windowed or len(first.requests) > 1
     if caller is not None and has_several_statements:
-        is_autocommit = yield Step(db.dialect.enqueue.is_autocommit)
+        is_autocommit = yield DbCall(db.dialect.enqueue.is_autocommit)
         if is_autocommit:  # that connection can't make the statements atomic, so use Rowlock's own
             caller = None
 
     if caller is not None:
         yield from _join_all(db, insertions.values(), feature_writes, caller, guard)
     elif has_several_parts or guard is not None:
-        return (yield Step(lambda conn: _write_together(conn, db, requests, guard), On.OWN))
+        return (yield DbCall(lambda conn: _write_together(conn, db, requests, guard), On.OWN))
     else:
-        yield Step(first.write_alone, On.OWN)
+        yield DbCall(first.write_alone, On.OWN)
     return {job: each.results() for job, each in insertions.items()}
 
 
@@ -160,7 +160,7 @@ def _try_self_checking_insert(db: Database, jobs: _ByJob) -> Operation[Results]:
     insertion = Insertion(db, policy, of_job)
     if insertion.has_keys:
         return {}
-    is_written = yield Step(lambda conn: write_if_checked(conn, db, partial(insertion.join_if_at, conn)))
+    is_written = yield DbCall(lambda conn: write_if_checked(conn, db, partial(insertion.join_if_at, conn)))
     return {job: insertion.results()} if is_written else {}
 
 
@@ -180,15 +180,15 @@ def _join_all(
     has_related_rows = False
     try:
         for writes in feature_writes:
-            yield Step(writes.before_insert)
+            yield DbCall(writes.before_insert)
         for insertion in insertions:
             yield from _join(db, insertion, caller)
         if guard is not None:
             yield from guard.check_joined(_with_results(insertions))
         for writes in feature_writes:
             has_related_rows = True
-            yield Step(partial(writes.after_insert, jobs=_with_results(insertions)))
-    except GeneratorExit:  # nobody would run another step
+            yield DbCall(partial(writes.after_insert, jobs=_with_results(insertions)))
+    except GeneratorExit:  # nobody would run another call
         raise
     except BaseException as error:  # the caller may catch it and commit, also a cancellation that its timeout caused
         is_undone = yield from _undo(db, insertions, caller, error)  # if not, the abort has undone everything
@@ -206,7 +206,7 @@ def _undo(db: Database, insertions: Collection[Insertion], caller: Connection, e
         return True
     try:
         for insertion in insertions:
-            yield Step(insertion.undo)
+            yield DbCall(insertion.undo)
     except DBAPIError as failure:
         if isinstance(error, DBAPIError) and db.dialect.errors.is_failed_transaction(failure):
             return False
@@ -230,15 +230,15 @@ def _with_results(insertions: Collection[Insertion]) -> list[tuple[EnqueueReques
 def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:
     """Insert the calls of one job in the caller's transaction.
 
-    Its snapshot may lack other transactions' jobs, so some keys are looked up on Rowlock's own connection. Those steps
+    Its snapshot may lack other transactions' jobs, so some keys are looked up on Rowlock's own connection. Those calls
     return an error of the caller's connection. Raising it there would invalidate the wrong connection.
     """
     if insertion.has_keys and db.dialect.enqueue.checks_keys_on_own_connection:
-        error = yield Step(lambda own: insertion.insert_under_key_lock(own, caller), On.OUTSIDE_SNAPSHOT)
+        error = yield DbCall(lambda own: insertion.insert_under_key_lock(own, caller), On.OUTSIDE_SNAPSHOT)
         if error is not None:
             raise error
-    may_have_duplicates = yield Step(insertion.join)
+    may_have_duplicates = yield DbCall(insertion.join)
     if may_have_duplicates:
-        error = yield Step(lambda own: insertion.remove_duplicates(own, caller), On.OUTSIDE_SNAPSHOT)
+        error = yield DbCall(lambda own: insertion.remove_duplicates(own, caller), On.OUTSIDE_SNAPSHOT)
         if error is not None:
             raise error

@@ -23,7 +23,7 @@ from rowlock.errors import InvalidState
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.model.steps import Compensation
-from rowlock.store.connections.operation import GET_CALLER, On, Operation, Step
+from rowlock.store.connections.operation import GET_CALLER, DbCall, On, Operation
 from rowlock.store.dialects.base import fetch
 from rowlock.store.driver.borrowed import Transaction, transaction_of
 from rowlock.store.jobs import sagas
@@ -77,7 +77,7 @@ def remember(db: SqlContext, jobs: KeyedCancels) -> Operation[None]:
         return
     cancel = _Cancel(ref(db), jobs.stopping, db.clock.host_now())
     caller: Connection | None = yield GET_CALLER
-    if caller is not None and not (yield Step(db.dialect.enqueue.is_autocommit)):
+    if caller is not None and not (yield DbCall(db.dialect.enqueue.is_autocommit)):
         if jobs.stopping:
             db.has_joined_cancels = True
         if (transaction := transaction_of(caller)) is not None:
@@ -138,10 +138,10 @@ class ReplacementGuard:
             return
         _refuse_uncommitted(self._hidden(duplicates))
         remembered = self._remembered(duplicates)
-        seen = yield Step(lambda conn: _stopping(conn, self.db, duplicates))
+        seen = yield DbCall(lambda conn: _stopping(conn, self.db, duplicates))
         if not (suspects := seen | remembered):
             return
-        committed = yield Step(lambda conn: _stopping_or_ended(conn, self.db, suspects), On.OUTSIDE_SNAPSHOT)
+        committed = yield DbCall(lambda conn: _stopping_or_ended(conn, self.db, suspects), On.OUTSIDE_SNAPSHOT)
         # A cancel that only the caller can see is its own. This also holds in a plain driver's transaction.
         _refuse_stopping((seen - committed) | (committed & remembered))
 
