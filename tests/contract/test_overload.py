@@ -208,12 +208,12 @@ async def test_a_worker_replaces_connections_that_all_go_silent(
     async with program.app.worker():
         await until_state(web, web.note.enqueue("before").id, "succeeded")
         listener = program.service("listener")
-        await wait_until_async(lambda: listener._signals or not program.db.has_signals)
-        old = listener._signals
+        await wait_until_async(lambda: listener._notifications or not program.db.has_notifications)
+        old = listener._notifications
         proxy.silence()
         await wait_until_async(lambda: listener.health.outage.over_since > 0 or listener.health.outage.is_ongoing)
         await until_state(web, web.note.enqueue("after").id, "succeeded")
-        await wait_until_async(lambda: old is None or listener._signals not in (None, old))
+        await wait_until_async(lambda: old is None or listener._notifications not in (None, old))
         proxy.mode("reset")
         proxy.mode("pass")
     assert program.ran == ["before", "after"]

@@ -269,7 +269,7 @@ async def test_listen_is_not_used_through_a_pooler(pooled_app: Callable[..., App
     async with app.worker():
         [listener] = [each for each in workers(app)[0].database_workers[0]._pollers if isinstance(each, Listener)]
         await wait_until_async(lambda: listener._pause is not None)
-        assert listener._signals is None
+        assert listener._notifications is None
         works.enqueue()
         assert await all_ended(engine) == {"succeeded": 1}
         assert app.health()["loops"]["listener"]["failures"] == 0

@@ -602,7 +602,7 @@ async def test_the_listener_outlives_a_silent_connection(  # contract: K2
     async with live.worker():
         await proxy.cut.wait_async()
         [worker] = serve.workers(live.app)[0].database_workers
-        await wait_until_async(lambda: worker._listener._signals)
+        await wait_until_async(lambda: worker._listener._notifications)
 
 
 @SERVERS

@@ -179,12 +179,12 @@ def test_two_schemas_share_no_lock_and_no_channel(
             pass
     pooled = db.engine().raw_connection()
     pooled.detach()
-    with closing(db.dialect.signals(pooled.dbapi_connection, db)) as signals:
+    with closing(db.dialect.notifications(pooled.dbapi_connection, db)) as notifications:
         with engine.begin() as last, engine.begin() as earlier:
             assert first.using(last, key="k").enqueue().created
             assert second.using(earlier, key="k").enqueue().created
             earlier.exec_driver_sql("NOTIFY rowlock, 'of another schema'")
-        assert wait_until(signals.poll) == {("one", "default")}
+        assert wait_until(notifications.poll) == {("one", "default")}
 
 
 STATE = {

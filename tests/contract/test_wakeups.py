@@ -29,7 +29,7 @@ from support.waiting import BOUND, Signal, wait_until_async
 
 pytestmark = pytest.mark.sql("postgresql")
 
-SIGNALS = pytest.mark.databases("postgresql", "sqlite", reason="K4: the others can't tell a worker")
+NOTIFICATIONS = pytest.mark.databases("postgresql", "sqlite", reason="K4: the others can't tell a worker")
 POSTGRESQL = pytest.mark.databases("postgresql", reason="K4: the others have no notifications")
 NEVER_MS = 60_000
 """A poll interval that no test waits for."""
@@ -209,7 +209,7 @@ async def test_a_published_row_wakes_its_subscription_in_this_process(
         await own.until_ran(1)
 
 
-@SIGNALS
+@NOTIFICATIONS
 @pytest.mark.parametrize("how", ["insert", "ainsert"])
 @pytest.mark.foundation("A row that the program publishes wakes its subscription")
 async def test_a_published_row_wakes_its_subscription_in_another_process(
@@ -242,7 +242,7 @@ async def test_a_notification_takes_no_round_of_the_listener(
         await there.until_ran(1)
 
 
-@SIGNALS
+@NOTIFICATIONS
 async def test_a_worker_of_another_process_starts_a_job_at_once(program: Callable[..., Program]) -> None:
     # contract: K4
     here, there = program(), program()
@@ -326,7 +326,7 @@ async def test_the_listener_reconnects_after_other_connections_time_out(
         await wait_until_async(lambda: len(after := listening(engine)) == 1 and after != before)
 
 
-@SIGNALS
+@NOTIFICATIONS
 async def test_an_event_loop_without_socket_readers_works(
     program: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -339,7 +339,7 @@ async def test_an_event_loop_without_socket_readers_works(
         assert there.app.health()["loops"]["listener"]["failures"] == 0
 
 
-@SIGNALS
+@NOTIFICATIONS
 def test_a_stop_closes_a_connection_that_is_being_opened(
     program: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -347,13 +347,13 @@ def test_a_stop_closes_a_connection_that_is_being_opened(
     own, opened = program(), []
     opening, go_on = Signal("a connection is being opened"), Signal("the stop has begun")
     dialect = type(own.app.databases["default"].dialect)
-    signals = dialect.signals
+    notifications = dialect.notifications
 
     def slow(self: Any, connection: Any, db: Any) -> Any:
         opening.set()
         go_on.wait()
         opened.append(connection)
-        return signals(self, connection, db)
+        return notifications(self, connection, db)
 
     async def stop_early() -> None:
         async with own.app.worker():
@@ -361,7 +361,7 @@ def test_a_stop_closes_a_connection_that_is_being_opened(
             asyncio.get_running_loop().call_later(0.1, go_on.set)
         await own.app.aclose()
 
-    monkeypatch.setattr(dialect, "signals", slow)
+    monkeypatch.setattr(dialect, "notifications", slow)
     monkeypatch.setattr(listener, "STOP_S", NEVER_MS / 1000)
     asyncio.run(stop_early())
     [connection] = opened

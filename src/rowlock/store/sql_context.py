@@ -167,9 +167,9 @@ class SqlContext:
         self.skip_wait_lists_until.pop(queue, None)
 
     @property
-    def has_signals(self) -> bool:
+    def has_notifications(self) -> bool:
         """Whether wake-ups between processes are enabled. LISTEN doesn't work through a transaction pooler."""
-        return self.notify and self.dialect.has_signals and not self.pooler
+        return self.notify and self.dialect.has_notifications and not self.pooler
 
     @property
     def has_connect_listeners(self) -> bool:

@@ -42,8 +42,8 @@ from rowlock.store.types import (
     IndexHints,
     JobVersion,
     Level,
+    Notifications,
     OrderedIndex,
-    Signals,
     claim_order,
     one_of,
 )
@@ -89,13 +89,13 @@ class Dialect(ABC):
 
     # --- wake-ups -----------------------------------------------------------------------------------------
 
-    has_signals: ClassVar[bool] = False
+    has_notifications: ClassVar[bool] = False
     """Whether workers can be notified of other processes' enqueues. Otherwise they rely on polling."""
 
-    throttles_signals: ClassVar[bool] = False
+    throttles_notifications: ClassVar[bool] = False
     """Whether every enqueue notifies the workers at its commit, except within the window of `NotifyThrottle`."""
 
-    def signals(self, connection: Any, *schemas: DialectContext) -> Signals:
+    def notifications(self, connection: Any, *schemas: DialectContext) -> Notifications:
         """Start listening for notifications on a dedicated DBAPI connection."""
         raise NotImplementedError
 

@@ -81,7 +81,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     def _to_notify(self, conn: Connection, db: DialectContext, due: set[str]) -> AbstractContextManager[list[str]]:
         """Return a block that yields those of the queues for which it must send NOTIFY."""
         # PostgreSQL doesn't allow NOTIFY in a two-phase transaction.
-        notifies = db.has_signals and not isinstance(conn.get_transaction(), TwoPhaseTransaction)
+        notifies = db.has_notifications and not isinstance(conn.get_transaction(), TwoPhaseTransaction)
         autocommit = self.dialect.connector.driver_autocommits(conn.connection.dbapi_connection)
         return db.notify_throttle.inserting(due if notifies else (), autocommit=autocommit)
 

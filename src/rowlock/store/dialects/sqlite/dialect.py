@@ -30,7 +30,7 @@ from rowlock.store.types import (
     DialectContext,
     FencedUpdate,
     IndexHints,
-    Signals,
+    Notifications,
 )
 from rowlock.store.utc_datetime import from_text, to_text
 
@@ -58,9 +58,9 @@ class SQLite(Dialect):
 
     # --- wake-ups -----------------------------------------------------------------------------------------
 
-    has_signals: ClassVar[bool] = True
+    has_notifications: ClassVar[bool] = True
 
-    def signals(self, connection: Any, *schemas: DialectContext) -> Signals:
+    def notifications(self, connection: Any, *schemas: DialectContext) -> Notifications:
         return DataVersion(connection)
 
     # --- time ---------------------------------------------------------------------------------------------
