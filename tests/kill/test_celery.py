@@ -95,7 +95,7 @@ def start(kit, *options, url=None):
     return kit._add(command, url, fork=False)
 
 
-def engine_pid(kit):
+def sidecar_pid(kit):
     [worker] = wait_until(kit.module.app.workers.list)
     return int(this_process.pid_of(worker.name))
 
@@ -202,7 +202,7 @@ def test_celery_enforces_time_limits_and_a_revoke_passes_its_signal_on(shop):
 @pytest.mark.parametrize(
     ("dialect", "how"),
     [
-        *(("sqlite", how) for how in ("cold shutdown", "kill the engine", "kill threads")),
+        *(("sqlite", how) for how in ("cold shutdown", "kill the sidecar", "kill threads")),
         *((each, "kill") for each in ("sqlite", "postgresql", "mariadb", "mysql")),
     ],
 )
@@ -213,14 +213,14 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
     waiting = kit.module.say.delay("waited")
     worker = start(kit)
     kit.wait_for("early", timeout=60), kit.wait_for("late", timeout=60)
-    engine = engine_pid(kit)
-    if how == "kill the engine":
-        os.kill(engine, 9)
+    sidecar = sidecar_pid(kit)
+    if how == "kill the sidecar":
+        os.kill(sidecar, 9)
     else:
         worker.signal(signal.SIGQUIT if how == "cold shutdown" else signal.SIGKILL)
     assert worker.wait() != 0 or how == "cold shutdown"
     assert "celery/worker.py" not in worker.stderr  # in a traceback. Those of the crashed jobs don't pass through it
-    wait_until(lambda: all(map(is_gone, [engine, *(each.pid for each in kit.effects())])))
+    wait_until(lambda: all(map(is_gone, [sidecar, *(each.pid for each in kit.effects())])))
     kit.release("late")
     start(kit)
     assert (get(late, 60), get(waiting)) == ("done", None)
@@ -265,9 +265,9 @@ def test_a_hung_process_holds_neither_a_large_message_nor_the_shutdown(shop):
         wait_until(lambda e=expected: [(job.state, job.attempt) for job in app.jobs.list(job="large").items] == [e])
     worker.resume()
     wait_until(lambda: app.jobs.list(job="large", state="succeeded").items)
-    os.kill(engine := engine_pid(kit), signal.SIGSTOP)
+    os.kill(sidecar := sidecar_pid(kit), signal.SIGSTOP)
     worker.term()
-    assert (worker.wait(20), is_gone(engine)) == (1, True)
+    assert (worker.wait(20), is_gone(sidecar)) == (1, True)
 
 
 @pytest.mark.databases("postgresql", reason="Y3: on SQLite, a lease is renewed only after twenty minutes")
@@ -277,7 +277,7 @@ def test_a_warm_shutdown_renews_leases_until_the_pool_has_ended(shop):
     app, running = kit.module.app, kit.module.early.delay()
     worker = start(kit)
     kit.wait_for("early", timeout=60)
-    os.kill(engine_pid(kit), signal.SIGTERM)  # systemd sends it to every process
+    os.kill(sidecar_pid(kit), signal.SIGTERM)  # systemd sends it to every process
     worker.term()
     wait_until(lambda: "Warm shutdown" in worker.stderr)
     kit.module.say.delay("too late")
@@ -326,7 +326,7 @@ if "worker" in sys.argv:
 
 @pytest.mark.sql("postgresql")
 @pytest.mark.databases("sqlite", "postgresql", reason="Y3: a fork endangers SQLite's file locks, and any connection")
-def test_celery_forks_without_any_thread_or_connection_of_the_engine(shop):
+def test_celery_forks_without_any_thread_or_connection_of_the_sidecar(shop):
     # contract: Y3
     kit = shop("prefork", more=RECYCLED)
     for n in range(4):

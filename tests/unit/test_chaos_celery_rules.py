@@ -58,9 +58,9 @@ def stop(process: str, at: float) -> dict[str, Any]:
 LATE_END = {"event": "end", "at": 52, "name": "y/0", "retries": 0, "pid": 8}
 
 
-def test_a_stopped_engine_explains_a_death_and_a_stopped_main_process_an_overlap() -> None:
+def test_a_stopped_sidecar_explains_a_death_and_a_stopped_main_process_an_overlap() -> None:
     events, jobs = good_run()
-    assert violated([stop("engine", 20), *events[1:], stop("main", 41), LATE_END], jobs) == set()
+    assert violated([stop("sidecar", 20), *events[1:], stop("main", 41), LATE_END], jobs) == set()
 
 
 @pytest.mark.parametrize(("kind", "rules"), [("reply-lost", {"deaths_have_a_cause"}), ("server-full", set())])
@@ -87,7 +87,7 @@ PLANTED: dict[str, tuple[str, Callable[[Rows, Rows], object]]] = {
     "the kill came long before": ("deaths_have_a_cause", lambda events, _: events[0].update(at=10)),
     "a death without an error": ("deaths_have_a_cause", lambda _, jobs: jobs[3].update(error_class=None)),
     "only the main process was stopped": ("deaths_have_a_cause", lambda e, _: e.__setitem__(0, stop("main", 20))),
-    "a task outlives its engine": ("no_task_overlaps_itself", lambda e, _: e.extend([stop("engine", 41), LATE_END])),
+    "a task outlives its sidecar": ("no_task_overlaps_itself", lambda e, _: e.extend([stop("sidecar", 41), LATE_END])),
     "a second start": ("early_tasks_start_once", lambda events, _: events.append(events[1] | {"at": 4})),
     "a follow-up overtakes": ("follow_ups_wait", lambda events, _: events[1].update(at=2.05)),
     "a retry overtakes": ("follow_ups_wait", lambda events, _: events[3].update(at=1.05)),

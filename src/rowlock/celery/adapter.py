@@ -71,7 +71,7 @@ class Adapter:
             adapter._connect(app)  # noqa: SLF001
         vars(celery)["rowlock"] = adapter
         transport.install(celery, adapter.connected, event_broker)
-        cast("Any", celery).steps["worker"].add("rowlock.celery.worker:EngineStep")
+        cast("Any", celery).steps["worker"].add("rowlock.celery.worker:SidecarBootstep")
         results.install(celery, lambda: adapter.connected().publisher)
         celery.control_cls = partial(Control, revocations=lambda: adapter.connected().revocations)
         vars(celery).pop("control", None)

@@ -1,4 +1,4 @@
-"""Shared memory through which the engine and Celery's main process watch each other.
+"""Shared memory through which the sidecar and Celery's main process watch each other.
 
 A pipe wouldn't do. It blocks its sender when the other process hangs, and its messages are stale after a pause.
 """
@@ -16,8 +16,8 @@ class Heartbeats:
         self.main = values[:1]
         """One value: when the main process last ran its loop. It is infinite while a task of the pool `solo` runs."""
         self.lease_end = values[1 : 1 + slots]
-        """For each slot, when its task must stop. The engine writes it."""
+        """For each slot, when its task must stop. The sidecar writes it."""
         self.received = values[1 + slots : 1 + 2 * slots]
         """For each slot, 1 if the main process has received its task."""
         self.outage_end = values[1 + 2 * slots :]
-        """For each slot, the last time of an outage that its task may outlast. The engine writes it."""
+        """For each slot, the last time of an outage that its task may outlast. The sidecar writes it."""

@@ -16,10 +16,10 @@ from celery.exceptions import WorkerLostError
 
 from rowlock import Context, Dead, Drop, Outcome, Snooze, adapters
 from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit, log
-from rowlock.celery.engine import Delivery, Engine
 from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher, Unsent, key_from
 from rowlock.celery.revocations import Revocations
+from rowlock.celery.sidecar import Delivery, Sidecar
 from rowlock.celery.task_jobs import REPEATABLE, TaskJob, TaskJobs
 from rowlock.celery.tracing import Ended, traced
 from rowlock.errors import DatabaseUnavailable, HandlerKilled
@@ -35,7 +35,7 @@ _NOTE = "Celery's task id: "
 class Runner:
     """Passes tasks to `celery worker`. Without one, as in a test's `drain()`, it calls Celery's tracer."""
 
-    engine: Engine | None = None
+    sidecar: Sidecar | None = None
 
     def __init__(self, jobs: TaskJobs, publisher: Publisher, revocations: Revocations) -> None:
         self._jobs = jobs
@@ -53,7 +53,7 @@ class Runner:
         try:
             with self._publisher.sending_as(ctx, str(request.id)):
                 outcome = self._instead_of_start(ctx, own, stored, request)
-            if limit := request.time_limits[0] or own.task.time_limit or (self.engine and self.engine.time_limit):
+            if limit := request.time_limits[0] or own.task.time_limit or (self.sidecar and self.sidecar.time_limit):
                 cover_time_limit(limit)
         except (DatabaseUnavailable, Unsent) as error:  # the task hasn't started, so this attempt doesn't count
             self._publisher.report_wait(f"The task {ctx.job!r} is put off", error)
@@ -61,12 +61,12 @@ class Runner:
         if outcome:
             return outcome
         attempt = HostedAttempt()
-        if (engine := self.engine) is None:
+        if (sidecar := self.sidecar) is None:
             ended = self._trace(request, attempt)
         else:
             tag = secrets.token_hex(8)
             adapters.outlast_lease(allowed=ctx.attempt >= own.max_starts)
-            ended = engine.run(ctx, Delivery(tag, ctx.queue, stored.for_consumer(request, tag), attempt))
+            ended = sidecar.run(ctx, Delivery(tag, ctx.queue, stored.for_consumer(request, tag), attempt))
             if ended.how == "crashed":  # the next attempt reports that
                 adapters.outlast_lease(allowed=False)
         if ended.is_announced:
@@ -133,7 +133,7 @@ class Runner:
             return None
         if outcome := self._ended_before_crash(ctx, request):
             return outcome
-        if self.engine and adapters.since_outage_s() < self._jobs.app.settings.job.lease_ms / 1000:
+        if self.sidecar and adapters.since_outage_s() < self._jobs.app.settings.job.lease_ms / 1000:
             return Snooze(PAUSE_S)  # the task may still run, and its worker needs time to reconnect
         # Only the claim is stored. A second write for the start would slow down every task.
         error = WorkerLostError(

@@ -39,7 +39,7 @@ class Ended(NamedTuple):
     is_announced: bool = False
     """Whether Celery's worker has announced that the task is revoked."""
     follow_ups: Sequence[tuple[TaskMessage, str]] = ()
-    """The deferred messages with their keys. The engine stores them, because a time limit would end the task's wait."""
+    """The deferred messages and their keys. The sidecar stores them, because a time limit would end the task's wait."""
 
 
 def in_pool(

@@ -12,10 +12,10 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from rowlock import State
-from rowlock.celery.engine import WATCH_S
 from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
+from rowlock.celery.sidecar import WATCH_S
 from rowlock.celery.tracing import Ended
 from rowlock.errors import ArgumentError, NotMigrated
 
@@ -156,12 +156,12 @@ class Transport(virtual.Transport):
         return self.client.transport_options["adapter"]()
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """Let the worker's event loop receive the engine's messages."""
+        """Let the worker's event loop receive the sidecar's messages."""
         bootstep = self.adapter.bootstep
         loop.add_reader(bootstep.fileno(), bootstep.receive)
         loop.call_repeatedly(WATCH_S, bootstep.watch)
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        """Receive the engine's next message, in a worker without an event loop."""
+        """Receive the sidecar's next message, in a worker without an event loop."""
         self.adapter.bootstep.watch()
         self.adapter.bootstep.receive(_POLL_S)

@@ -24,14 +24,14 @@ from celery.worker import state
 from rowlock import adapters
 from rowlock.adapters import log
 from rowlock.celery import checks, tracing
-from rowlock.celery.engine import WATCH_S, Delivery, Engine, Pipe
 from rowlock.celery.publisher import Publisher, Unsent
+from rowlock.celery.sidecar import WATCH_S, Delivery, Pipe, Sidecar
 from rowlock.celery.tracing import Ended
 
 
 @dataclass
 class Task:
-    """A task that Celery's consumer has got, and whose end the engine waits for."""
+    """A task that Celery's consumer has got, and whose end the sidecar waits for."""
 
     delivery: Delivery
     eta: str | None
@@ -42,8 +42,8 @@ class Task:
     has_lost_lease: bool = False
 
 
-class EngineStep(bootsteps.StartStopStep):
-    """Starts the engine before the pool, and stops it after the pool. So leases are renewed while any task runs."""
+class SidecarBootstep(bootsteps.StartStopStep):
+    """Starts the sidecar before the pool, and stops it after the pool. So leases are renewed while any task runs."""
 
     requires = ("celery.worker.components:Pool",)
 
@@ -67,7 +67,7 @@ class EngineStep(bootsteps.StartStopStep):
     # --- the life cycle ---------------------------------------------------------------------------------------
 
     def start(self, parent: Any) -> None:
-        """Start the engine, and wait until it has reached the database."""
+        """Start the sidecar, and wait until it has reached the database."""
         adapter = self._adapter
         app = self._adapter.jobs.app
         self._queues = sorted(queue.name for queue in parent.app.amqp.queues.consume_from.values())
@@ -77,26 +77,26 @@ class EngineStep(bootsteps.StartStopStep):
         adapter.bootstep = tracing.bootsteps[id(self)] = self
         connection = parent.app.connection_for_write()
         adapter.revocations.events = parent.app.events.Dispatcher(connection, parent.hostname, parent.task_events)
-        engine = Engine(app, adapter.revocations, Pipe(theirs), parent.hostname, self._queues, self._slots)
-        adapter.runner.engine = engine
-        engine.time_limit = parent.time_limit
-        self._heartbeats = engine.heartbeats
+        sidecar = Sidecar(app, adapter.revocations, Pipe(theirs), parent.hostname, self._queues, self._slots)
+        adapter.runner.sidecar = sidecar
+        sidecar.time_limit = parent.time_limit
+        self._heartbeats = sidecar.heartbeats
         is_command = isinstance(parent, Worker) and threading.current_thread() is threading.main_thread()
         self._is_new = hasattr(os, "fork") and bool(is_command or self._has_children or self._worker.beat)
-        """Whether this process is neither the engine's, nor has run a task."""
+        """Whether this process is neither the sidecar's, nor has run a task."""
         if self._is_new:
             for fixup in checks.django_fixups(parent.app):
                 fixup.worker_fixup.close_database()
-            # Only this process may hold its end of the pipe, or the engine wouldn't notice its death. And no fork may
+            # Only this process may hold its end of the pipe, or the sidecar wouldn't notice its death. And no fork may
             # inherit a connection that has sent an error callback: SQLite would believe that it holds the file's locks.
             os.register_at_fork(before=lambda: ours.closed or app.close(), after_in_child=ours.close)
             gc.freeze()  # a collection writes to every object, so each process would copy the whole program's memory
             if (pid := os.fork()) == 0:
-                engine.serve_and_exit()
+                sidecar.serve_and_exit()
             self._pid = pid
             theirs.close()
         else:
-            threading.Thread(target=engine.serve, name="rowlock-celery-engine", daemon=True).start()
+            threading.Thread(target=sidecar.serve, name="rowlock-celery-sidecar", daemon=True).start()
         while not ours.poll(0.1):
             state.maybe_shutdown()
         self.receive()
@@ -112,19 +112,19 @@ class EngineStep(bootsteps.StartStopStep):
         self._reader.start()
 
     def stop(self, parent: Any, *, is_cold: bool = False) -> None:
-        """Wait until the engine has settled all jobs, or for a lease. The pool has ended."""
+        """Wait until the sidecar has settled all jobs, or for a lease. The pool has ended."""
         for task in list(self._tasks.values()):
             has_started = is_cold or task.request.time_start is not None
             self._end(task, Ended("crashed", "the worker stopped") if has_started else Ended("unstarted"))
         lease_s = self._adapter.jobs.app.settings.job.lease_ms / 1000
         self._reader.join(None if self._pid is None else lease_s)
         if self._pid is not None and self._reader.is_alive():
-            log.error("Rowlock's engine didn't stop in %g s, so it is killed. Its jobs count as crashed.", lease_s)
+            log.error("Rowlock's sidecar didn't stop in %g s, so it is killed. Its jobs count as crashed.", lease_s)
             os.kill(self._pid, 9)
             parent.exitcode = 1
             self._reader.join()
         self._pipe.connection.close()
-        self._adapter.bootstep = self._adapter.runner.engine = self._adapter.revocations.events = None
+        self._adapter.bootstep = self._adapter.runner.sidecar = self._adapter.revocations.events = None
         self._hosting.close()
         del tracing.bootsteps[id(self)]
         if self._pid is not None:
@@ -138,7 +138,7 @@ class EngineStep(bootsteps.StartStopStep):
         self.stop(parent, is_cold=self._has_children)
 
     def _reload(self, reload: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Let the engine learn of new tasks. Tests declare them after Celery's test worker has started."""
+        """Let the sidecar learn of new tasks. Tests declare them after Celery's test worker has started."""
         reload(*args, **kwargs)
         self._pipe.send("reload")
 
@@ -149,7 +149,7 @@ class EngineStep(bootsteps.StartStopStep):
         return self._pipe.connection.fileno()
 
     def consume(self, queue: str, callback: Callable[[dict[str, Any]], None]) -> bool:
-        """Pass a queue's messages to `callback`. Return False if the engine doesn't serve that queue."""
+        """Pass a queue's messages to `callback`. Return False if the sidecar doesn't serve that queue."""
         if queue in self._queues:
             self._consumers[queue] = callback
             self.watch()
@@ -161,13 +161,13 @@ class EngineStep(bootsteps.StartStopStep):
         self._consumers.pop(queue, None)
 
     def receive(self, timeout: float = 0.0) -> None:
-        """Handle the engine's next message, if one comes in time."""
+        """Handle the sidecar's next message, if one comes in time."""
         state.maybe_shutdown()
         if self._is_closed or not self._pipe.connection.poll(timeout):
             return
         match self._pipe.receive():
             case None:
-                log.error("Rowlock's engine has stopped, so this worker is shutting down. Restart it.")
+                log.error("Rowlock's sidecar has stopped, so this worker is shutting down. Restart it.")
                 self._pipe.connection.close()
                 self._worker.exitcode = state.should_terminate = 1
                 state.maybe_shutdown()
@@ -179,7 +179,7 @@ class EngineStep(bootsteps.StartStopStep):
                 pass
 
     def watch(self) -> None:
-        """Show the engine that this process responds, and stop the tasks whose leases have ended."""
+        """Show the sidecar that this process responds, and stop the tasks whose leases have ended."""
         now = self._heartbeats.main[0] = monotonic()
         for task in list(self._tasks.values()):
             # The slot is read first, because it goes to another task when this one has ended.

@@ -65,7 +65,7 @@ class Story:
                 host = fault["detail"] if fault["component"] == "network" and fault["detail"] != ALL_CLIENTS else None
                 yield fault["start"], fault["at"] + self.events["setup"][0]["lease"], host, None
         for stop in self.events["stop"]:  # while only the main process is stopped, tasks keep their leases
-            if stop["process"] == "engine" and stop["seconds"] > STALL:
+            if stop["process"] == "sidecar" and stop["seconds"] > STALL:
                 yield stop["at"], stop["at"] + stop["seconds"] + 1, stop["host"], None
         yield from self.stalls()
 

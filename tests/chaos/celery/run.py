@@ -89,7 +89,7 @@ class Host:
     def faults(self) -> dict[str, Fault]:
         children = {f"child-killed{'-again' * again}": self._kill_child for again in range(2)}
         kills = {**children, "worker-killed": self._kill_all, "main-killed": self._kill_main, "deploy": self._deploy}
-        return {**kills, **{f"{name}-stopped": partial(self._pause, name) for name in ("main", "engine")}}
+        return {**kills, **{f"{name}-stopped": partial(self._pause, name) for name in ("main", "sidecar")}}
 
     def _latest_events(self, seconds: float) -> Iterator[tuple[psutil.Process, dict[str, Any]]]:
         """Yield each child with its last event, again and again for this long."""
@@ -101,12 +101,12 @@ class Host:
             time.sleep(0.03)
 
     def _pause(self, which: str, random: Random) -> str | None:
-        """Stop the main process or the engine, and resume it. Wait a little for a long task to start first."""
+        """Stop the main process or the sidecar, and resume it. Wait a little for a long task to start first."""
         any(last.get("seconds", 0) > LEASE and time.monotonic() - last["at"] < 2 for _, last in self._latest_events(8))
         seconds = random.choice([1, 3 * LEASE, 3 * LEASE])
         with suppress(psutil.Error, ValueError):  # the worker has exited
             process = psutil.Process(self._process.pid)
-            if which == "engine":  # it is forked before the pool
+            if which == "sidecar":  # it is forked before the pool
                 process = min(process.children(), key=lambda each: (each.create_time(), each.pid))
             self._log.write("stop", host=self.name, process=which, seconds=seconds)
             process.suspend()

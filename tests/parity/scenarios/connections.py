@@ -36,17 +36,17 @@ def with_ten_connections(send):
         for _ in range(24):
             send()
         until(lambda: notes().count("stored") >= 24)
-        seen = {"stored": notes().count("stored"), "only the engine's": until(lambda: proxy.connections <= 5)}
+        seen = {"stored": notes().count("stored"), "only the sidecar's": until(lambda: proxy.connections <= 5)}
         kit.running.pop().kill()
     return seen
 
 
-@scenario({"stored": 24, "only the engine's": True}, own_worker=True, server=True)
+@scenario({"stored": 24, "only the sidecar's": True}, own_worker=True, server=True)
 def chains_end_with_fewer_connections_than_children():
     return with_ten_connections((fetch.si() | store.si()).delay)
 
 
-@scenario({"stored": 24, "only the engine's": True}, own_worker=True, server=True, slow=True)
+@scenario({"stored": 24, "only the sidecar's": True}, own_worker=True, server=True, slow=True)
 def tasks_send_and_retry_with_fewer_connections_than_children():
     kinds = iter(["delay", "retry"] * 12)
     return with_ten_connections(lambda: fetch.delay(next(kinds)))

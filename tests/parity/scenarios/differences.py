@@ -93,13 +93,13 @@ def export():
 
 
 @scenario({"stopped": False, "starts": 1}, on_rowlock={"stopped": True, "starts": 2}, own_worker=True, server=True)
-def a_task_is_stopped_when_its_engine_stalls_for_a_lease():
+def a_task_is_stopped_when_its_sidecar_stalls_for_a_lease():
     worker, _ = hangs.start()
     result, stopped = export.delay(), False
     child = int(until(notes)[0])
     if app:
-        [engine] = (each.name for each in app.workers.list() if each.running)
-        os.kill(pid := int(this_process.pid_of(engine)), signal.SIGSTOP)
+        [sidecar] = (each.name for each in app.workers.list() if each.running)
+        os.kill(pid := int(this_process.pid_of(sidecar)), signal.SIGSTOP)
         stopped = until(lambda: is_gone(child)) and "has lost its lease" in worker.log
         os.kill(pid, signal.SIGCONT)
     note("go on")

@@ -1,6 +1,6 @@
-"""Runs Rowlock's engine for `celery worker`. It claims jobs, and hands their messages over through a pipe.
+"""The sidecar runs Rowlock's worker beside `celery worker`. It claims jobs, and sends their messages through a pipe.
 
-The engine gets a process of its own, which is forked once, before any of its threads or connections exist. In Celery's
+The sidecar gets a process of its own, which is forked once, before any of its threads or connections exist. In Celery's
 main process, a task could keep the GIL from it, and a fork would copy its locks and SQLite's record of its file locks.
 """
 
@@ -27,7 +27,7 @@ from rowlock.errors import NotMigrated, TablesTooNew
 WATCH_S = 0.1
 """How often each of the two processes checks whether a task must stop."""
 POOL = 2
-"""The default size of the engine's connection pools. Larger ones would keep connections that the tasks need."""
+"""The default size of the sidecar's connection pools. Larger ones would keep connections that the tasks need."""
 
 
 class Delivery(NamedTuple):
@@ -41,11 +41,11 @@ class Delivery(NamedTuple):
     slot: int = 0
     """The task's index in `Heartbeats`."""
     receive_by: float = 0.0
-    """When the engine takes the task back, unless the main process has received it."""
+    """When the sidecar takes the task back, unless the main process has received it."""
 
 
 class Pipe:
-    """One end of the pipe between the engine and Celery's main process. Any thread can send."""
+    """One end of the pipe between the sidecar and Celery's main process. Any thread can send."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
@@ -64,8 +64,8 @@ class Pipe:
             return None
 
 
-class Engine:
-    """The engine's end of the pipe, and the `Host` that Rowlock's worker sees."""
+class Sidecar:
+    """The sidecar's end of the pipe, and the `Host` that Rowlock's worker sees."""
 
     command = COMMAND
     time_limit: float | None = None
@@ -105,7 +105,7 @@ class Engine:
             log.error("The worker can't start. %s", error)
         except Exception:
             log.exception(
-                "Rowlock's engine failed, so this worker is stopping. Restart it, and report this traceback as a bug."
+                "Rowlock's sidecar failed, so this worker is stopping. Restart it, and report this traceback as a bug."
             )
         finally:
             self._app.close()
