@@ -16,7 +16,7 @@ from rowlock.worker.feature import consumed_tables
 from rowlock.worker.setup.application import AppView
 
 MAX_NAMED = 10
-_OF_ENGINE = (audit, capacity, history, payload_schemas, wait_lists, workers)
+_OF_CORE = (audit, capacity, history, payload_schemas, wait_lists, workers)
 _ADVICE = "Rowlock skips such rows. If a newer release wrote them, finish the upgrade. Otherwise fix or delete them."
 _QUEUE_TABLE_ADVICE = "The handler can't decode these rows. Fix or delete them, and fix the program that wrote them."
 
@@ -24,7 +24,7 @@ _QUEUE_TABLE_ADVICE = "The handler can't decode these rows. Fix or delete them, 
 def unreadable_rows(conn: Connection, db: Database, app: AppView, max_rows: int) -> Iterator[Problem]:
     """Yield a problem for each table that has unreadable rows among its first `max_rows`."""
     of_features = [each for feature in db.features for each in feature.row_formats]
-    for each in (*(module.ROW_FORMAT for module in _OF_ENGINE), *of_features):
+    for each in (*(module.ROW_FORMAT for module in _OF_CORE), *of_features):
         if keys := each.find_unreadable(conn, max_rows):
             yield _problem(each.key.table.name, each.key.name, keys, _ADVICE)
     for table in consumed_tables(app):

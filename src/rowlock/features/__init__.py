@@ -1,1 +1,1 @@
-"""Features on top of the engine, one folder each. The engine never imports them."""
+"""Features on top of the core, one folder each. The core never imports them."""

@@ -1,4 +1,4 @@
-"""The fixed list of features. The application passes it to the engine, which calls their hooks in this order."""
+"""The fixed list of features. The application passes it to the core, which calls their hooks in this order."""
 
 from __future__ import annotations
 

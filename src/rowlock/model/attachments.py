@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 
 class Attachment(NamedTuple):
-    """A value that the engine passes to a feature's `save` hook, but only while the attempt still owns its job."""
+    """A value that the core passes to a feature's `save` hook, but only while the attempt still owns its job."""
 
     feature: str
     """The feature's name."""

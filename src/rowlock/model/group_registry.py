@@ -11,7 +11,7 @@ from rowlock.model.source_location import Site
 
 
 class RegisteredGroup(Protocol):
-    """The part of `JobGroup` that the engine reads."""
+    """The part of `JobGroup` that the core reads."""
 
     _site: Site
 

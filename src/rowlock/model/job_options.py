@@ -153,7 +153,7 @@ class Policy:
 
 
 def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: str, name: str, database: str) -> Policy:
-    """Validate the job options that the engine handles, and reject option names that aren't in `known`.
+    """Validate the job options that the core handles, and reject option names that aren't in `known`.
 
     `job` is the message prefix, and `database` is the default from the job's group.
 

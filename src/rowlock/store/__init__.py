@@ -1,1 +1,1 @@
-"""The engine's SQL: plain sync functions that take a SQLAlchemy `Connection`."""
+"""The core's SQL: plain sync functions that take a SQLAlchemy `Connection`."""

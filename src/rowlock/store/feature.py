@@ -1,4 +1,4 @@
-"""The hooks through which a feature takes part in the engine's transactions. They are private to Rowlock."""
+"""The hooks through which a feature takes part in the core's transactions. They are private to Rowlock."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ class ServiceContext:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConsumedTable:
-    """A description of a table that a feature serves as a queue, for the engine and other features."""
+    """A description of a table that a feature serves as a queue, for the core and other features."""
 
     queue: str
     """The name for `--queue`, `job.queues` and pausing."""

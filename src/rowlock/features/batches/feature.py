@@ -1,4 +1,4 @@
-"""Connects batches to the engine."""
+"""Connects batches to the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects debounce to the engine."""
+"""Connects debounce to the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects expiry to the engine. The claim itself skips expired jobs, so none starts while it awaits cancellation."""
+"""Connects expiry to the core. The claim itself skips expired jobs, so none starts while it awaits cancellation."""
 
 from __future__ import annotations
 

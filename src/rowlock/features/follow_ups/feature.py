@@ -1,4 +1,4 @@
-"""Connects follow-ups to the engine."""
+"""Connects follow-ups to the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects ordered locks to the engine. The claim itself keeps the order."""
+"""Connects ordered locks to the core. The claim itself keeps the order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects progress reports to the engine."""
+"""Connects progress reports to the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects results to the engine."""
+"""Connects results to the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects retention to the engine."""
+"""Connects retention to the core."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ SWEPT_STATES = (State.SUCCEEDED, State.CANCELLED)
 """The states in which records are deleted by age. Pending, running, dead and blocked ones are never deleted."""
 
 _RECORD = Lifecycle("record")
-_ENGINE_TABLES: Mapping[str, Lifecycle] = {
+_CORE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_job": Lifecycle("transient", retention=Retention(FINISHED_FOR)),
     "rowlock_known_job": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
     "rowlock_version_set": Lifecycle("transient", ttl=Ttl("stored_at", "30d")),
@@ -54,13 +54,13 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_meta": _RECORD,
     "rowlock_pause": _RECORD,
 }
-"""The retention policy of each engine table. A test checks that no table is missing."""
+"""The retention policy of each core table. A test checks that no table is missing."""
 _AGED_BY = {"rowlock_audit": "at"}
 
 
 def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
-    """Return the lifecycles of all of Rowlock's tables: those of the engine, and those of `features`."""
-    own = dict(_ENGINE_TABLES)
+    """Return the lifecycles of all of Rowlock's tables: those of the core, and those of `features`."""
+    own = dict(_CORE_TABLES)
     for feature in features:
         for table, retention in feature.tables.items():
             own[table.name] = _RECORD if retention is None else Lifecycle("transient", ttl=Ttl(*retention))
@@ -68,7 +68,7 @@ def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
 
 
 def lifecycles_of(app: AppView) -> Lifecycles:
-    """Return the lifecycles of an application. The engine's `AppView` protocol doesn't list this attribute."""
+    """Return the lifecycles of an application. The core's `AppView` protocol doesn't list this attribute."""
     app._discover()
     return cast("Any", app)._lifecycles
 

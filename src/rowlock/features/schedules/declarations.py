@@ -125,6 +125,6 @@ class DeclaredSchedules:
 
 
 def declared_schedules(app: AppView) -> DeclaredSchedules:
-    """Return the application's schedules. They aren't in `AppView`, because the engine imports no feature."""
+    """Return the application's schedules. They aren't in `AppView`, because the core imports no feature."""
     app._discover()
     return cast("Any", app)._schedules

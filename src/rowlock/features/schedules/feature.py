@@ -1,4 +1,4 @@
-"""Connects schedules to the engine."""
+"""Connects schedules to the core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects steps to the engine."""
+"""Connects steps to the core."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The engine's background services, other than claiming and settling."""
+"""The core's background services, other than claiming and settling."""

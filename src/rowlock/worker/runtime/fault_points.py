@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 POINTS = ("claiming", "claimed", "settling", "rescuer", "announcer", "renewer", "listener")
-"""The engine's points. A feature lists its own in `Feature.fault_points`."""
+"""The core's points. A feature lists its own in `Feature.fault_points`."""
 
 _armed: dict[str, list[BaseException]] = {}
 

@@ -63,7 +63,7 @@ class AppView(Protocol):
 
     @property
     def _features(self) -> Sequence[StoreFeature]:
-        """The features whose hooks the engine calls."""
+        """The features whose hooks the core calls."""
         ...
 
     @property
