@@ -129,16 +129,16 @@ def test_a_move_interrupted_after_the_copy_is_completed(case: Case, monkeypatch:
     # contract: N7
     t, source, target = case
     live, old = filled(case, [31 * DAY] * 7)
-    whole = moving.delete_held
+    whole = moving.delete_locked
 
     def cut(*_: Any) -> int:
         raise RuntimeError("the machine is gone")
 
-    monkeypatch.setattr(moving, "delete_held", cut)
+    monkeypatch.setattr(moving, "delete_locked", cut)
     assert t.sweep().swept == 0
     assert count(source, live) == 7
     assert count(target, old) == (7 if source is not target else 0)
-    monkeypatch.setattr(moving, "delete_held", whole)
+    monkeypatch.setattr(moving, "delete_locked", whole)
     with source.begin() as conn:  # the row was changed in between: the later form is what is kept
         conn.execute(live.update().where(live.c.id == 3).values(body="changed"))
     before = everything(source, live)
@@ -256,12 +256,12 @@ def test_the_source_waits_for_a_slow_archive(case: Case, database: Database, mon
         "postgresql": "SELECT setting::int / 1000 FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'",
         "mariadb": "SELECT @@idle_transaction_timeout",
     }.get(database.dialect, "SELECT @@wait_timeout")
-    sources, limits, hold, copy = list[sa.Connection](), list[int](), moving.hold, moving.copy
+    sources, limits, lock_rows, copy = list[sa.Connection](), list[int](), moving.lock_rows, moving.copy
 
     def note(*_: Any) -> None:
         limits.append(sources[0].exec_driver_sql(look).scalar_one())
 
-    monkeypatch.setattr(moving, "hold", lambda conn, *args: sources.append(conn) or hold(conn, *args))
+    monkeypatch.setattr(moving, "lock_rows", lambda conn, *args: sources.append(conn) or lock_rows(conn, *args))
     monkeypatch.setattr(moving, "copy", lambda *args: note() or copy(*args))
     filled(case, [31 * DAY])
     assert case[0].sweep().swept == 1

@@ -62,7 +62,7 @@ def test_an_action_without_effect_is_not_audited(app: App, table: JobTable) -> N
     table.dead(3)
     app.jobs.replay(state="dead", dry_run=True, by="me")
     app.jobs.purge(state="blocked")
-    [running] = [hold.id for hold in table.running()]
+    [running] = [lease.id for lease in table.running()]
     with pytest.raises(InvalidState):
         app.jobs.purge(running)
     assert told(app) == []

@@ -50,16 +50,16 @@ def app(app_factory: Callable[..., App]) -> App:
 def test_cancel_takes_one_job_or_many(app: App, table: JobTable) -> None:  # contract: O4
     first, second, third = table.add(3, queue="a", key=None)
     other = post.using(key="k").enqueue()
-    [hold] = table.running(queue="a")
+    [lease] = table.running(queue="a")
     assert app.jobs.cancel(first) is State.CANCELLED
-    assert app.jobs.cancel(hold.id, by="ada") is State.RUNNING
+    assert app.jobs.cancel(lease.id, by="ada") is State.RUNNING
     assert app.jobs.cancel(queue="a", dry_run=True) == BulkResult(3, 0)
     assert app.jobs.cancel(queue="a", limit=1) == BulkResult(1, 0)
     assert table.states([first, second, third]) == ["cancelled", "cancelled", "pending"]
     assert app.jobs.cancel(state="pending") == BulkResult(2, 0)
     assert table.states([third, other.id]) == ["cancelled"] * 2
     assert app.jobs.cancel(older_than=timedelta(seconds=0), state=State.RUNNING) == BulkResult(1, 0)
-    assert table.cancels() == {hold.id: "ada"}
+    assert table.cancels() == {lease.id: "ada"}
     assert post.using(key="k").enqueue().created
 
 
@@ -88,23 +88,23 @@ def test_invalid_arguments_are_refused_before_any_change(app: App, table: JobTab
 def test_cancel_works_in_the_callers_transaction(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O4, E2
-    ids, [hold] = table.add(3), table.running()
+    ids, [lease] = table.add(3), table.running()
     with Session(engine) as session:
         assert app.jobs.cancel(state="pending", connection=session) == BulkResult(3, 0)
-        assert app.jobs.cancel(hold.id, connection=session, by="ada") is State.RUNNING
+        assert app.jobs.cancel(lease.id, connection=session, by="ada") is State.RUNNING
         assert app.jobs.cancel(ids[0], connection=session) is State.CANCELLED
         session.rollback()
     assert (table.states(ids), table.cancels(), app.audit.list().items) == (["pending"] * 3, {}, [])
     with Session(engine) as session, session.begin():
         own = post.using(session, key="k").enqueue()
         assert app.jobs.cancel(own.id, connection=session) is State.CANCELLED
-        assert app.jobs.cancel(hold.id, connection=session, by="bjørn 漢") is State.RUNNING
+        assert app.jobs.cancel(lease.id, connection=session, by="bjørn 漢") is State.RUNNING
         with session.begin_nested() as inner:
             assert app.jobs.cancel(ids[0], connection=session) is State.CANCELLED
             inner.rollback()
         assert app.jobs.cancel(ids[1], connection=session) is State.CANCELLED
     assert table.states([own.id, *ids]) == ["cancelled", "pending", "cancelled", "pending"]
-    assert table.cancels() == {hold.id: "bjørn 漢"}
+    assert table.cancels() == {lease.id: "bjørn 漢"}
     finished = table.row(ids[1]).finished_at
     assert abs(table.now() - finished) < timedelta(minutes=1)
 
@@ -207,37 +207,37 @@ def test_a_replay_deletes_a_cancel_request_that_its_snapshot_hides(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:
     # contract: O4, O2
-    [hold] = table.running()
+    [lease] = table.running()
     with Session(engine) as other_session, Session(engine) as session, session.begin():
-        app.jobs.cancel(hold.id, connection=other_session)
-        table.change(hold.id, state="dead", lease_expires_at=None)
+        app.jobs.cancel(lease.id, connection=other_session)
+        table.change(lease.id, state="dead", lease_expires_at=None)
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         other_session.commit()
         assert app.jobs.replay(state="dead", connection=session, dry_run=True) == BulkResult(1, 0, unknown=1)
-        assert table.cancels() == {hold.id: None}
-        assert app.jobs.replay(hold.id, connection=session) == BulkResult(1, 0, unknown=1)
+        assert table.cancels() == {lease.id: None}
+        assert app.jobs.replay(lease.id, connection=session) == BulkResult(1, 0, unknown=1)
         [other] = table.running()
         assert app.jobs.cancel(other.id) is State.RUNNING  # it keeps others' cancels from nothing
-    assert (table.states([hold.id]), table.cancels()) == (["pending"], {other.id: None})
+    assert (table.states([lease.id]), table.cancels()) == (["pending"], {other.id: None})
 
 
 def test_cancel_works_on_a_connection_in_autocommit_mode(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O4, E2
-    [id_], [hold] = table.add(), table.running()
+    [id_], [lease] = table.add(), table.running()
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         assert app.jobs.cancel(id_, connection=connection) is State.CANCELLED
-        assert app.jobs.cancel(hold.id, connection=connection) is State.RUNNING
-    assert (table.states([id_]), table.cancels()) == (["cancelled"], {hold.id: None})
+        assert app.jobs.cancel(lease.id, connection=connection) is State.RUNNING
+    assert (table.states([id_]), table.cancels()) == (["cancelled"], {lease.id: None})
 
 
 async def test_cancel_works_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O4
-    ids, [hold] = table.add(3), table.running()
+    ids, [lease] = table.add(3), table.running()
     try:
         async with async_engine() as engine:
             async with engine.connect() as connection:
                 assert await app.jobs.acancel(state="pending", connection=connection) == BulkResult(3, 0)
-                assert await app.jobs.acancel(hold.id, connection=connection) is State.RUNNING
+                assert await app.jobs.acancel(lease.id, connection=connection) is State.RUNNING
                 await connection.rollback()
             async with engine.begin() as connection:
                 assert await app.jobs.acancel(ids[0], connection=connection) is State.CANCELLED
@@ -289,40 +289,40 @@ def test_a_locked_file_is_reported_as_busy(app: App, table: JobTable, database: 
     # contract: O4
     app.databases["default"].wait_ms = 100
     app.close()
-    [hold] = table.running()
+    [lease] = table.running()
     with Blocker(database) as blocker:
         blocker.begin()
         with pytest.raises(DatabaseBusy, match="Another transaction"):
-            app.jobs.cancel(hold.id)
-    assert app.jobs.cancel(hold.id) is State.RUNNING
+            app.jobs.cancel(lease.id)
+    assert app.jobs.cancel(lease.id) is State.RUNNING
 
 
 def test_each_cancel_call_is_audited_once(app: App, table: JobTable) -> None:  # contract: O4, O6
     table.add(250, queue="a")
-    [hold] = table.running()
-    app.jobs.cancel(hold.id, by="ada")
+    [lease] = table.running()
+    app.jobs.cancel(lease.id, by="ada")
     app.jobs.cancel(queue="a")
     with pytest.raises(NotFound):
         app.jobs.cancel(10_000)
     told = [(item.action, dict(item.detail), item.count, item.by) for item in app.audit.list().items]
-    assert told == [("cancel", {"queue": "a"}, 250, None), ("cancel", {"id": hold.id}, 1, "ada")]
+    assert told == [("cancel", {"queue": "a"}, 250, None), ("cancel", {"id": lease.id}, 1, "ada")]
 
 
 # --- explain, and the command -----------------------------------------------------------------------------------------
 
 
 def test_explain_tells_who_asked_and_when(app: App, table: JobTable) -> None:  # contract: O4, H4
-    [hold], [lost] = table.running(), table.running(lease=timedelta(seconds=-1))
+    [lease], [lost] = table.running(), table.running(lease=timedelta(seconds=-1))
     [back] = table.add()
-    for id_ in (hold.id, lost.id):
+    for id_ in (lease.id, lost.id):
         app.jobs.cancel(id_, by="ada")
     with table.db.engine().connect() as connection:
         table.db.dialect.note_cancels(connection, table.db, [back], None)
-    found = {id_: app.jobs.explain(id_) for id_ in (hold.id, lost.id, back)}
+    found = {id_: app.jobs.explain(id_) for id_ in (lease.id, lost.id, back)}
     assert [one.reason for one in found.values()] == ["running", "lease_expired", "cancel_asked"]
     for one in found.values():
         assert abs(table.now() - one.facts["cancel_asked_at"]) < timedelta(minutes=1)  # pyright: ignore[reportOperatorIssue]
-    assert "ada asked at 20" in found[hold.id].sentence
+    assert "ada asked at 20" in found[lease.id].sentence
     assert "it becomes cancelled within 5 s" in found[lost.id].sentence
     assert found[lost.id].facts["next"] == "cancelled"
     assert "somebody asked at 20" in found[back].sentence
@@ -353,14 +353,14 @@ def cli(
 
 
 def test_the_cancel_command(cli: Callable[..., Result], table: JobTable) -> None:  # contract: O4
-    ids, [hold], [ended] = table.add(4, queue="a"), table.running(), table.add(state="dead", finished_at=table.now())
+    ids, [lease], [ended] = table.add(4, queue="a"), table.running(), table.add(state="dead", finished_at=table.now())
     assert cli(str(ids[0]), "--dry-run").out == f"job {ids[0]} would be cancelled\n"
     assert cli(str(ids[0])).out == f"job {ids[0]} is cancelled\n"
-    assert "worker is asked to stop it" in cli(str(hold.id), "--by", "ada").out
-    assert cli(str(hold.id), "--json").json == {"id": hold.id, "state": "running", "dry_run": False}
+    assert "worker is asked to stop it" in cli(str(lease.id), "--by", "ada").out
+    assert cli(str(lease.id), "--json").json == {"id": lease.id, "state": "running", "dry_run": False}
     assert "it is dead" in cli(str(ended)).sentence
     assert "Pass an ID or a filter" in cli("--yes").sentence
-    assert "either an ID or filters" in cli(str(hold.id), "--queue", "a").sentence
+    assert "either an ID or filters" in cli(str(lease.id), "--queue", "a").sentence
     assert "3 jobs would be cancelled" in cli("--queue", "a", "--dry-run").out
     assert "Add --yes" in cli("--queue", "a").sentence
     assert cli("--queue", "a", "--limit", "1", "--yes", "--json").json == {
@@ -370,4 +370,4 @@ def test_the_cancel_command(cli: Callable[..., Result], table: JobTable) -> None
     }
     assert "2 jobs cancelled" in cli("--state", "pending", "--queue", "a", "--yes").out
     assert table.states(ids) == ["cancelled"] * 4
-    assert table.cancels() == {hold.id: "ada"}
+    assert table.cancels() == {lease.id: "ada"}

@@ -71,13 +71,15 @@ def test_a_pending_record_is_cancelled_at_once_and_frees_its_key(jobs: JobTable)
 
 def test_a_running_job_only_gets_a_cancel_request(jobs: JobTable) -> None:
     # contract: O4
-    [hold] = jobs.running()
-    before = jobs.row(hold.id)
-    assert cancel(jobs, hold.id, by="ada") is State.RUNNING
-    assert cancel(jobs, hold.id, by="bob") is State.RUNNING
-    assert jobs.row(hold.id) == before
+    [lease] = jobs.running()
+    before = jobs.row(lease.id)
+    assert cancel(jobs, lease.id, by="ada") is State.RUNNING
+    assert cancel(jobs, lease.id, by="bob") is State.RUNNING
+    assert jobs.row(lease.id) == before
     with jobs.db.engine().connect() as connection:
-        assert [tuple(row) for row in connection.execute(sa.select(schema.cancel))] == [(hold.id, jobs.now(), "ada", 0)]
+        assert [tuple(row) for row in connection.execute(sa.select(schema.cancel))] == [
+            (lease.id, jobs.now(), "ada", 0)
+        ]
 
 
 def test_a_second_cancel_changes_nothing(jobs: JobTable) -> None:  # contract: O4
@@ -107,10 +109,10 @@ def test_an_unknown_id_is_not_found(jobs: JobTable, id_: int) -> None:
 @pytest.mark.sql
 def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
     # contract: O4
-    [id_], [hold] = jobs.add(), jobs.running()
+    [id_], [lease] = jobs.add(), jobs.running()
     before = jobs.rows()
     assert cancel(jobs, id_, dry_run=True) is State.CANCELLED
-    assert cancel(jobs, hold.id, dry_run=True) is State.RUNNING
+    assert cancel(jobs, lease.id, dry_run=True) is State.RUNNING
     assert operation.run(jobs.db, cancel_all(jobs.db, Filter(), dry_run=True)) == BulkResult(2, 0)
     assert (jobs.rows(), jobs.cancels()) == (before, {})
 
@@ -119,11 +121,11 @@ def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
 def test_a_filter_cancels_pending_and_running_jobs(jobs: JobTable) -> None:
     # contract: O4
     ids = jobs.add(450, queue="a")
-    holds = jobs.running(3, queue="a")
+    leases = jobs.running(3, queue="a")
     left = [*jobs.add(queue="b"), *jobs.add(queue="a", state="succeeded", finished_at=jobs.now())]
     assert operation.run(jobs.db, cancel_all(jobs.db, Filter(values={"queue": "a"}))) == BulkResult(453, 0)
     assert {row.state for row in jobs.rows(ids)} == {"cancelled"}
-    assert list(jobs.cancels()) == [hold.id for hold in holds]
+    assert list(jobs.cancels()) == [lease.id for lease in leases]
     assert [row.state for row in jobs.rows(left)] == ["pending", "succeeded"]
     assert operation.run(
         jobs.db, cancel_all(jobs.db, Filter(values={"queue": "a"}, state=State.PENDING))
@@ -139,22 +141,22 @@ def test_an_attempt_that_did_not_complete_settles_as_cancelled(
     jobs: JobTable, state: State, outcome: str, values: dict[str, Any], one: bool
 ) -> None:
     # contract: O4
-    [hold], [other] = jobs.running(), jobs.running()
-    cancel(jobs, hold.id)
-    mine, theirs = (Settlement(each.id, each.token, state, outcome, **values) for each in (hold, other))
+    [lease], [other] = jobs.running(), jobs.running()
+    cancel(jobs, lease.id)
+    mine, theirs = (Settlement(each.id, each.token, state, outcome, **values) for each in (lease, other))
     if one:
         verdicts = [jobs.db.run(settle_one, each) for each in (mine, theirs)]
     else:
         verdicts = jobs.db.run(settle, [mine, theirs])
     assert verdicts == [SettleResult.CANCELLED, SettleResult.SETTLED]
-    row = jobs.row(hold.id)
+    row = jobs.row(lease.id)
     assert (row.state, row.error_category, row.finished_at) == ("cancelled", "cancelled", jobs.now())
     assert (row.attempt, row.lease_expires_at) == (1 - values.get("refund", False), None)
     assert jobs.row(other.id).state == state
     jobs.clock.move(seconds=10)
     assert carried(jobs) == []
     assert jobs.cancels() == {}
-    assert hold.id not in [record.id for record in jobs.claim(10)]
+    assert lease.id not in [record.id for record in jobs.claim(10)]
     assert jobs.db.run(settle, [mine], repeated=True) == [SettleResult.CANCELLED]
 
 
@@ -163,27 +165,27 @@ def test_completed_work_keeps_its_outcome_despite_a_cancel(
     jobs: JobTable, state: State, outcome: str, values: dict[str, Any]
 ) -> None:
     # contract: O4
-    [hold] = jobs.running()
-    cancel(jobs, hold.id)
-    said = Settlement(hold.id, hold.token, state, outcome, **values)
+    [lease] = jobs.running()
+    cancel(jobs, lease.id)
+    said = Settlement(lease.id, lease.token, state, outcome, **values)
     assert jobs.db.run(settle, [said]) == [SettleResult.SETTLED]
-    row = jobs.row(hold.id)
+    row = jobs.row(lease.id)
     assert (row.state, row.error_category) == (state, values.get("category"))
     assert carried(jobs) == []
-    assert (jobs.row(hold.id), jobs.cancels()) == (row, {})
+    assert (jobs.row(lease.id), jobs.cancels()) == (row, {})
 
 
 def test_an_attempt_that_lost_its_lease_does_not_apply_a_cancel(jobs: JobTable) -> None:
     # contract: L1, O4
-    [hold] = jobs.running(lease=LEASE)
-    cancel(jobs, hold.id)
-    late = Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
-    failed = Settlement(hold.id, "another", State.PENDING, "failed", delay_ms=0)
+    [lease] = jobs.running(lease=LEASE)
+    cancel(jobs, lease.id)
+    late = Settlement(lease.id, lease.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
+    failed = Settlement(lease.id, "another", State.PENDING, "failed", delay_ms=0)
     assert jobs.db.run(settle, [failed]) == [SettleResult.LOST]
     jobs.clock.move(milliseconds=LEASE_MS)
-    before = jobs.row(hold.id)
+    before = jobs.row(lease.id)
     assert jobs.db.run(settle, [late]) == [SettleResult.LOST]
-    assert jobs.row(hold.id) == before
+    assert jobs.row(lease.id) == before
 
 
 # --- what nobody holds ------------------------------------------------------------------------------------------------
@@ -191,38 +193,38 @@ def test_an_attempt_that_lost_its_lease_does_not_apply_a_cancel(jobs: JobTable) 
 
 def test_a_record_whose_worker_died_becomes_cancelled(jobs: JobTable) -> None:
     # contract: O4, L7
-    [hold], [other] = jobs.running(key="k"), jobs.running()
-    cancel(jobs, hold.id)
+    [lease], [other] = jobs.running(key="k"), jobs.running()
+    cancel(jobs, lease.id)
     assert carried(jobs) == []
     jobs.clock.move(milliseconds=LEASE_MS)
-    assert carried(jobs) == [hold.id]
-    row = jobs.row(hold.id)
+    assert carried(jobs) == [lease.id]
+    row = jobs.row(lease.id)
     assert (row.state, row.token, row.lease_expires_at, row.error_category) == ("cancelled", None, None, "cancelled")
     assert row.finished_at == jobs.now()
     assert [record.id for record in jobs.rescue()] == [other.id]
     assert jobs.cancels() == {}
-    mine = Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded")
+    mine = Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded")
     assert jobs.db.run(settle, [mine], repeated=True) == [SettleResult.LOST]
 
 
 @pytest.mark.parametrize("attempt", [1, 5])
 def test_a_rescued_job_is_still_cancelled(jobs: JobTable, attempt: int) -> None:
     # contract: O4, L7, C5
-    [hold] = jobs.running()
-    jobs.change(hold.id, attempt=attempt)
-    cancel(jobs, hold.id)
+    [lease] = jobs.running()
+    jobs.change(lease.id, attempt=attempt)
+    cancel(jobs, lease.id)
     jobs.clock.move(milliseconds=LEASE_MS)
     jobs.rescue()
-    assert jobs.row(hold.id).state == ("pending" if attempt == 1 else "dead")
-    assert carried(jobs) == [hold.id]
-    assert jobs.row(hold.id).state == "cancelled"
+    assert jobs.row(lease.id).state == ("pending" if attempt == 1 else "dead")
+    assert carried(jobs) == [lease.id]
+    assert jobs.row(lease.id).state == "cancelled"
 
 
 @pytest.mark.parametrize("limit", [1, 5])
 def test_a_claim_flags_jobs_that_have_a_cancel_request(jobs: JobTable, limit: int) -> None:
     # contract: O4
-    [hold] = jobs.running()
-    cancel(jobs, hold.id)
+    [lease] = jobs.running()
+    cancel(jobs, lease.id)
     jobs.clock.move(milliseconds=LEASE_MS)
     jobs.rescue()
     jobs.add(4)
@@ -231,8 +233,8 @@ def test_a_claim_flags_jobs_that_have_a_cancel_request(jobs: JobTable, limit: in
 
 def test_cancel_requests_are_processed_in_bounded_pages_without_starvation(jobs: JobTable) -> None:
     # contract: O4, L7
-    held = [hold.id for hold in jobs.running(250)]
-    lost = [hold.id for hold in jobs.running(250, lease=timedelta(seconds=1))]
+    held = [lease.id for lease in jobs.running(250)]
+    lost = [lease.id for lease in jobs.running(250, lease=timedelta(seconds=1))]
     assert operation.run(jobs.db, cancel_all(jobs.db, Filter())) == BulkResult(500, 0)
     jobs.clock.move(seconds=1)
     found: list[int] = []
@@ -249,8 +251,8 @@ def test_cancel_requests_are_processed_in_bounded_pages_without_starvation(jobs:
 @pytest.mark.sql
 def test_the_cancel_request_of_a_deleted_job_is_deleted(jobs: JobTable) -> None:
     # contract: O4
-    [hold] = jobs.running()
-    cancel(jobs, hold.id)
+    [lease] = jobs.running()
+    cancel(jobs, lease.id)
     with jobs.db.engine().begin() as connection:
         connection.execute(schema.job.delete())
     assert (carried(jobs), jobs.cancels()) == ([], {})

@@ -88,7 +88,7 @@ def test_a_confirmation_covers_only_the_jobs_that_it_counted(
 def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> None:  # contract: O2, O6
     first = table.dead(3, queue="a", fingerprint=NO_ARGUMENTS)
     rest = table.dead(2, queue="b", fingerprint=NO_ARGUMENTS)
-    [running] = [hold.id for hold in table.running()]
+    [running] = [lease.id for lease in table.running()]
 
     def gone(ids: list[int]) -> bool:
         rows = table.rows(ids)
@@ -249,36 +249,36 @@ def test_the_audit_is_filtered_and_paged(cli: Cli, table: JobTable) -> None:  # 
 
 def test_show_explains_why_a_job_failed(cli: Cli, table: JobTable) -> None:
     # contract: S6, S8, H4
-    [hold] = table.running(claimed_by="host:1", max_attempts=1)
+    [lease] = table.running(claimed_by="host:1", max_attempts=1)
     failure = {
         "category": ErrorCategory.FAILED,
         "error_class": "shop.NoPrice",
         "location": "shop/pay.py:7 price <- shop/job.py:3 pay",
     }
-    table.db.run(settle, [Settlement(hold.id, hold.token, State.DEAD, "failed", **failure)])  # type: ignore[arg-type]
+    table.db.run(settle, [Settlement(lease.id, lease.token, State.DEAD, "failed", **failure)])  # type: ignore[arg-type]
     assert "shop.NoPrice at shop/pay.py:7 price\n" in cli("jobs", "list").out
-    shown = cli("jobs", "show", str(hold.id))
-    assert shown.out.startswith(f"job {hold.id} is dead: it died at ")
+    shown = cli("jobs", "show", str(lease.id))
+    assert shown.out.startswith(f"job {lease.id} is dead: it died at ")
     assert 'App(errors="full")' in shown.out.splitlines()[0]
     assert "  host:1  failed   shop.NoPrice at shop/pay.py:7 price <- " in shown.out.splitlines()[-1]
-    document = cli("jobs", "show", str(hold.id), "--json").json
+    document = cli("jobs", "show", str(lease.id), "--json").json
     assert document["explanation"]["reason"] == "dead"
     assert [attempt["worker"] for attempt in document["attempts"]] == ["host:1"]
 
 
 def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
     # contract: P1 P2
-    [hold] = table.running()
-    table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(3, 10, "page 3")))])
+    [lease] = table.running()
+    table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(3, 10, "page 3")))])
     result = result_attachment('{"total": 5}', 60_000_000_000)
-    table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result)])
-    shown = cli("jobs", "show", str(hold.id)).out
-    assert shown.startswith(f"job {hold.id} succeeded at ")
+    table.db.run(settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded", attachment=result)])
+    shown = cli("jobs", "show", str(lease.id)).out
+    assert shown.startswith(f"job {lease.id} succeeded at ")
     assert "error_class" not in shown  # it is empty
     assert re.search(r"^progress +3 of 10: page 3$", shown, re.MULTILINE)
     assert "total" not in shown  # it can be a secret, like the payload
-    assert '{"total": 5}' in cli("jobs", "show", str(hold.id), "--payload").out
-    document = cli("jobs", "show", str(hold.id), "--payload", "--json").json
+    assert '{"total": 5}' in cli("jobs", "show", str(lease.id), "--payload").out
+    document = cli("jobs", "show", str(lease.id), "--payload", "--json").json
     assert (document["result"], document["progress"]["done"]) == ('{"total": 5}', 3)
 
 

@@ -52,17 +52,17 @@ def test_explain_names_the_failure_before_a_retry(table: JobTable) -> None:  # c
 
 
 def test_explain_names_the_holder_of_a_running_job(table: JobTable) -> None:  # contract: H4
-    [hold] = table.running(claimed_by="host:1")
-    found = why(table, hold.id)
+    [lease] = table.running(claimed_by="host:1")
+    found = why(table, lease.id)
     assert (found.reason, found.facts["holder"]) == (Reason.RUNNING, "host:1")
     assert found.facts["until"] == table.now() + timedelta(minutes=1)
 
 
 @pytest.mark.parametrize(("most", "next_"), [(5, "pending"), (1, "dead")])
 def test_an_expired_lease_waits_for_its_rescue(table: JobTable, most: int, next_: str) -> None:  # contract: H4, L7
-    [hold] = table.running(claimed_by="host:1", max_attempts=most)
+    [lease] = table.running(claimed_by="host:1", max_attempts=most)
     table.clock.move(minutes=1)
-    found = why(table, hold.id)
+    found = why(table, lease.id)
     assert (found.reason, found.facts["next"]) == (Reason.LEASE_EXPIRED, next_)
 
 

@@ -33,7 +33,7 @@ def kept(db: Any, id_: int) -> list[FailedAttempt]:
 @pytest.mark.sql
 def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
     # contract: S8
-    holds = table.running(7, claimed_by="host:1")
+    leases = table.running(7, claimed_by="host:1")
     began, now = table.now(), table.clock.move(seconds=3)
     ends = [
         (
@@ -49,11 +49,11 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
         ("succeeded", State.SUCCEEDED, {}),
     ]
     settlements = [
-        Settlement(hold.id, hold.token, state, outcome, **more)  # type: ignore[arg-type]
-        for hold, (outcome, state, more) in zip(holds, ends, strict=True)
+        Settlement(lease.id, lease.token, state, outcome, **more)  # type: ignore[arg-type]
+        for lease, (outcome, state, more) in zip(leases, ends, strict=True)
     ]
     table.db.run(settle, settlements)
-    rows = [kept(table.db, hold.id) for hold in holds]
+    rows = [kept(table.db, lease.id) for lease in leases]
     assert [[each.outcome for each in found] for found in rows] == [
         ["failed"],
         ["retry"],
@@ -64,7 +64,7 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
         [],
     ]
     assert rows[0] == [
-        FailedAttempt(1, "host:1", began, now, "failed", "failed", "Boom", "shop/pay.py:7 pay", None, holds[0].token),
+        FailedAttempt(1, "host:1", began, now, "failed", "failed", "Boom", "shop/pay.py:7 pay", None, leases[0].token),
     ]
     assert rows[2][0].error_text == "card refused"
     assert rows[3][0].attempt == 1
@@ -76,9 +76,9 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
 
 def test_a_success_writes_no_attempt_row(table: JobTable) -> None:
     # contract: S8
-    holds = table.running(20)
+    leases = table.running(20)
     with statements(table.db.engine()) as sent:
-        table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded") for hold in holds])
+        table.db.run(settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded") for lease in leases])
     assert not [statement for statement in sent if "rowlock_attempt" in statement]
 
 
@@ -89,8 +89,8 @@ def test_an_attempt_that_ended_with_its_worker_leaves_a_row(table: JobTable) -> 
     table.clock.move(minutes=2)
     table.rescue()
     assert table.states([again.id, last.id]) == ["pending", "dead"]
-    for hold, attempt in ((again, 1), (last, 2)):
-        [row] = kept(table.db, hold.id)
+    for lease, attempt in ((again, 1), (last, 2)):
+        [row] = kept(table.db, lease.id)
         assert (row.attempt, row.worker, row.outcome) == (attempt, "gone:1", "lost")
 
 

@@ -38,7 +38,7 @@ def test_filters_work_alone_and_combined(app: App, table: JobTable) -> None:
     )
     blocked = ended(table, "blocked", job="mail.send", error_category="unknown_job", created_at=table.now() - old)
     [pending] = table.add(job="Mail.send", key="K")
-    [running] = [hold.id for hold in table.running(queue="mail")]
+    [running] = [lease.id for lease in table.running(queue="mail")]
 
     def found(**wanted: Any) -> set[int]:
         return {record.id for record in app.jobs.list(**wanted).items}
@@ -110,10 +110,10 @@ def test_a_filter_is_a_value_never_sql(app: App, table: JobTable, value: str) ->
 async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: JobTable) -> None:
     # contract: O1, S6
     earlier = {"claimed_by": "host:7", "error_category": "failed"}
-    [hold] = table.running(payload='"a secret"', key="k", headers='{"trace":"é"}', **earlier)
-    row = table.row(hold.id)
-    record = await app.jobs.aget(hold.id)
-    assert record == app.jobs.get(hold.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
+    [lease] = table.running(payload='"a secret"', key="k", headers='{"trace":"é"}', **earlier)
+    row = table.row(lease.id)
+    record = await app.jobs.aget(lease.id)
+    assert record == app.jobs.get(lease.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
     names = set(type(record).__slots__)
     more = {"error_location", "waits_for", "progress", "result_expires_at", "timeout", "cancel_at"}
     hidden = {"payload", "token", "handed_back", "wait_key", "ordered", "hold", "suspicion", "checkpoint_at", "nonce"}
@@ -124,8 +124,8 @@ async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: 
     stored = {name: columns[name] for name in names - more} | {"run_number": 1}
     assert {name: getattr(record, name) for name in names - more} == stored
     assert "secret" not in repr(record)
-    assert hold.token not in repr(record)
-    assert app.jobs.payload(hold.id) == b'"a secret"'
+    assert lease.token not in repr(record)
+    assert app.jobs.payload(lease.id) == b'"a secret"'
     await app.aclose()
 
 

@@ -405,7 +405,7 @@ def test_time_that_passes_in_a_handler_renews_its_lease(
         assert (found.record.attempt, found.record.category) == (1, "timed_out")
 
 
-def test_a_handler_notices_a_lost_hold_when_the_clock_advances(news: News, engine: sa.Engine) -> None:
+def test_a_handler_notices_a_lost_lease_when_the_clock_advances(news: News, engine: sa.Engine) -> None:
     # contract: X1, L3
     @news.jobs.job(max_attempts=5, timeout=3600, lease=3601, name="robbed")
     def robbed(ctx: Context) -> None:

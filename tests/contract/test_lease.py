@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.model.suspects import Suspicion
 from rowlock.store import failed_attempts, schema
-from rowlock.store.jobs.renew import reclaim, renew, renew_one, renew_quickly, verify_holds
+from rowlock.store.jobs.renew import reclaim, renew, renew_one, renew_quickly, verify_leases
 from rowlock.store.jobs.rescue import free, rescue
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
@@ -38,30 +38,30 @@ def jobs(migrated_database: Database) -> Iterator[JobTable]:
         yield made
 
 
-# --- every way of acting on a hold ------------------------------------------------------------------------------------
+# --- every way of acting on a lease -----------------------------------------------------------------------------------
 
 
-def settlement(kind: str, hold: LeaseRef) -> Settlement:
+def settlement(kind: str, lease: LeaseRef) -> Settlement:
     kinds: dict[str, Callable[[], Settlement]] = {
-        "succeeded": lambda: Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded"),
-        "retry": lambda: Settlement(hold.id, hold.token, State.PENDING, "retry", delay_ms=hold.id * 1_000),
+        "succeeded": lambda: Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded"),
+        "retry": lambda: Settlement(lease.id, lease.token, State.PENDING, "retry", delay_ms=lease.id * 1_000),
         "failed": lambda: Settlement(
-            hold.id,
-            hold.token,
+            lease.id,
+            lease.token,
             State.PENDING,
             "failed",
             delay_ms=5_000,
             category=ErrorCategory.FAILED,
-            error_class=f"Class{hold.id}",
-            summary=f"summary {hold.id}",
+            error_class=f"Class{lease.id}",
+            summary=f"summary {lease.id}",
         ),
-        "dead": lambda: Settlement(hold.id, hold.token, State.DEAD, "dead", category=ErrorCategory.REJECTED),
+        "dead": lambda: Settlement(lease.id, lease.token, State.DEAD, "dead", category=ErrorCategory.REJECTED),
         "blocked": lambda: Settlement(
-            hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD
+            lease.id, lease.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD
         ),
-        "snooze": lambda: Settlement(hold.id, hold.token, State.PENDING, "snooze", delay_ms=10, refund=True),
+        "snooze": lambda: Settlement(lease.id, lease.token, State.PENDING, "snooze", delay_ms=10, refund=True),
         "interrupted": lambda: Settlement(
-            hold.id, hold.token, State.PENDING, "interrupted", refund=True, handed_back=True
+            lease.id, lease.token, State.PENDING, "interrupted", refund=True, handed_back=True
         ),
     }
     return kinds[kind]()
@@ -74,47 +74,47 @@ class Act:
     name: str
     do: Callable[[JobTable, list[LeaseRef]], set[int]]
 
-    def __call__(self, jobs: JobTable, holds: list[LeaseRef]) -> set[int]:
-        return self.do(jobs, holds)
+    def __call__(self, jobs: JobTable, leases: list[LeaseRef]) -> set[int]:
+        return self.do(jobs, leases)
 
 
 def _settling(kind: str) -> Act:
-    def do(jobs: JobTable, holds: list[LeaseRef]) -> set[int]:
-        verdicts = jobs.db.run(settle, [settlement(kind, hold) for hold in holds])
+    def do(jobs: JobTable, leases: list[LeaseRef]) -> set[int]:
+        verdicts = jobs.db.run(settle, [settlement(kind, lease) for lease in leases])
         assert set(verdicts) <= {SettleResult.SETTLED, SettleResult.LOST}
-        return {hold.id for hold, verdict in zip(holds, verdicts, strict=True) if verdict is SettleResult.SETTLED}
+        return {lease.id for lease, verdict in zip(leases, verdicts, strict=True) if verdict is SettleResult.SETTLED}
 
     return Act(f"settle {kind}", do)
 
 
-def _settling_one(jobs: JobTable, holds: list[LeaseRef]) -> set[int]:
-    verdicts = {hold.id: jobs.db.run(settle_one, settlement("failed", hold)) for hold in holds}
+def _settling_one(jobs: JobTable, leases: list[LeaseRef]) -> set[int]:
+    verdicts = {lease.id: jobs.db.run(settle_one, settlement("failed", lease)) for lease in leases}
     assert set(verdicts.values()) <= {SettleResult.SETTLED, SettleResult.LOST}
     return {id_ for id_, verdict in verdicts.items() if verdict is SettleResult.SETTLED}
 
 
-def _renewing(jobs: JobTable, holds: list[LeaseRef]) -> set[int]:
-    answer = jobs.db.run(renew, holds)
+def _renewing(jobs: JobTable, leases: list[LeaseRef]) -> set[int]:
+    answer = jobs.db.run(renew, leases)
     assert not answer.busy
-    assert answer.renewed | answer.lost == {hold.id for hold in holds}
+    assert answer.renewed | answer.lost == {lease.id for lease in leases}
     return answer.renewed
 
 
 ACTS = [
     Act("renew", _renewing),
-    Act("renew_quickly", lambda jobs, holds: jobs.db.run(renew_quickly, holds).renewed),
-    Act("renew_one", lambda jobs, holds: {hold.id for hold in holds if jobs.db.run(renew_one, hold)}),
+    Act("renew_quickly", lambda jobs, leases: jobs.db.run(renew_quickly, leases).renewed),
+    Act("renew_one", lambda jobs, leases: {lease.id for lease in leases if jobs.db.run(renew_one, lease)}),
     *(_settling(kind) for kind in KINDS),
     Act("settle_one", _settling_one),
-    Act("verify", lambda jobs, holds: {h.id for h in holds} - jobs.db.run(verify_holds, [h[:2] for h in holds])),
+    Act("verify", lambda jobs, leases: {h.id for h in leases} - jobs.db.run(verify_leases, [h[:2] for h in leases])),
 ]
 
 
 def only_the_good_ones(jobs: JobTable, act: Act, good: list[LeaseRef], bad: list[LeaseRef]) -> None:
     """Of a batch with both, exactly the good ones are touched."""
-    before = {row.id: row for row in jobs.rows([hold.id for hold in good + bad])}
-    batch = [hold for pair in zip(bad, good, strict=True) for hold in pair]
-    mine = {hold.id for hold in good}
+    before = {row.id: row for row in jobs.rows([lease.id for lease in good + bad])}
+    batch = [lease for pair in zip(bad, good, strict=True) for lease in pair]
+    mine = {lease.id for lease in good}
     assert act(jobs, batch) == mine, act.name
     for row in jobs.rows(before):
         changed = row.id in mine and act.name != "verify"
@@ -168,8 +168,8 @@ def test_a_lease_that_ends_now_or_earlier_is_rejected(jobs: JobTable, late: time
 def test_a_lease_includes_its_last_microsecond(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
-        [hold] = jobs.running(1, lease=timedelta(microseconds=1))
-        assert act(jobs, [hold]) == {hold.id}
+        [lease] = jobs.running(1, lease=timedelta(microseconds=1))
+        assert act(jobs, [lease]) == {lease.id}
 
 
 def test_an_unknown_id_is_rejected(jobs: JobTable) -> None:
@@ -192,15 +192,15 @@ def test_a_repeated_settlement_recognises_its_own_effect(jobs: JobTable, singly:
         return jobs.db.run(settle, [one], repeated=repeated)[0]
 
     for kind in KINDS:
-        [hold] = jobs.running(1)
-        one = settlement(kind, hold)
+        [lease] = jobs.running(1)
+        one = settlement(kind, lease)
         assert write(one, repeated=False) is SettleResult.SETTLED
-        settled = jobs.row(hold.id)
-        assert settled.token == hold.token
+        settled = jobs.row(lease.id)
+        assert settled.token == lease.token
         jobs.clock.move(hours=1)
         assert write(one, repeated=True) is SettleResult.SETTLED
         assert write(one, repeated=False) is SettleResult.LOST  # who does not repeat does not own it
-        assert jobs.row(hold.id) == settled
+        assert jobs.row(lease.id) == settled
 
 
 def test_a_retried_settlement_does_not_mistake_another_attempts_for_its_own(jobs: JobTable) -> None:
@@ -223,17 +223,17 @@ def test_a_retried_settlement_does_not_mistake_another_attempts_for_its_own(jobs
 
 def test_a_repeated_settlement_that_came_too_late_is_lost(jobs: JobTable) -> None:
     # contract: L1
-    [hold] = jobs.running(lease=timedelta(seconds=5))
+    [lease] = jobs.running(lease=timedelta(seconds=5))
     jobs.clock.move(seconds=5)
-    assert jobs.db.run(settle, [settlement("succeeded", hold)], repeated=True) == [SettleResult.LOST]
-    assert jobs.db.run(settle_one, settlement("succeeded", hold), repeated=True) is SettleResult.LOST
-    assert jobs.row(hold.id).state == "running"
+    assert jobs.db.run(settle, [settlement("succeeded", lease)], repeated=True) == [SettleResult.LOST]
+    assert jobs.db.run(settle_one, settlement("succeeded", lease), repeated=True) is SettleResult.LOST
+    assert jobs.row(lease.id).state == "running"
 
 
 def test_a_repeated_batch_settles_what_the_first_try_did_not(jobs: JobTable) -> None:
     # contract: L1
     done, open_, lost = jobs.running(3)
-    batch = [settlement("succeeded", hold) for hold in (done, open_, lost)]
+    batch = [settlement("succeeded", lease) for lease in (done, open_, lost)]
     jobs.db.run(settle, batch[:1])
     jobs.change(lost.id, token="another's")
     assert jobs.db.run(settle, batch, repeated=True) == [SettleResult.SETTLED, SettleResult.SETTLED, SettleResult.LOST]
@@ -264,26 +264,26 @@ def test_a_stale_holder_cannot_affect_the_next_holder(jobs: JobTable) -> None:
 @pytest.mark.core
 def test_renewal_moves_each_deadline_by_its_own_lease_from_now(jobs: JobTable) -> None:
     # contract: L4
-    holds = [LeaseRef(hold.id, hold.token, 1_000 * n) for n, hold in enumerate(jobs.running(5), 1)]
+    leases = [LeaseRef(lease.id, lease.token, 1_000 * n) for n, lease in enumerate(jobs.running(5), 1)]
     now = jobs.clock.move(seconds=59)
-    answer = jobs.db.run(renew, holds)
-    assert (answer.renewed, answer.lost, answer.busy) == ({hold.id for hold in holds}, set(), set())
+    answer = jobs.db.run(renew, leases)
+    assert (answer.renewed, answer.lost, answer.busy) == ({lease.id for lease in leases}, set(), set())
     assert [row.lease_expires_at - now for row in jobs.rows()] == [timedelta(seconds=n) for n in range(1, 6)]
-    assert jobs.db.run(renew_one, holds[0]._replace(lease_ms=7_000))
-    assert jobs.row(holds[0].id).lease_expires_at == now + timedelta(seconds=7)
-    row = jobs.row(holds[0].id)
-    assert (row.state, row.attempt, row.token) == ("running", 1, holds[0].token)
+    assert jobs.db.run(renew_one, leases[0]._replace(lease_ms=7_000))
+    assert jobs.row(leases[0].id).lease_expires_at == now + timedelta(seconds=7)
+    row = jobs.row(leases[0].id)
+    assert (row.state, row.attempt, row.token) == ("running", 1, leases[0].token)
 
 
 def test_any_number_is_renewed_at_once(jobs: JobTable) -> None:
     # contract: L4
-    holds = jobs.running(1_100, token="same")
-    jobs.change(holds[-1].id, token="other")
+    leases = jobs.running(1_100, token="same")
+    jobs.change(leases[-1].id, token="other")
     jobs.clock.move(seconds=30)
-    answer = jobs.db.run(renew, holds)
+    answer = jobs.db.run(renew, leases)
     assert len(answer.renewed) == 1_099
-    assert answer.lost == {holds[-1].id}
-    assert jobs.db.run(verify_holds, [hold[:2] for hold in holds]) == {holds[-1].id}
+    assert answer.lost == {leases[-1].id}
+    assert jobs.db.run(verify_leases, [lease[:2] for lease in leases]) == {leases[-1].id}
 
 
 @SERVERS
@@ -297,11 +297,11 @@ def test_a_row_that_an_operator_holds_delays_only_its_own_renewal(jobs: JobTable
     with Blocker(database) as operator:
         operator.lock_row("rowlock_job", id=held.id)
         answer = jobs.db.run(renew, [held, *free, lost])
-        assert (answer.renewed, answer.lost, answer.busy) == ({hold.id for hold in free}, {lost.id}, {held.id})
-        assert jobs.db.run(verify_holds, [held[:2]]) == set()
+        assert (answer.renewed, answer.lost, answer.busy) == ({lease.id for lease in free}, {lost.id}, {held.id})
+        assert jobs.db.run(verify_leases, [held[:2]]) == set()
         assert jobs.db.run(reclaim, Mock(id=held.id), "tester:1") is None
         operator.rollback()
-    assert {row.lease_expires_at for row in jobs.rows([hold.id for hold in free])} == {
+    assert {row.lease_expires_at for row in jobs.rows([lease.id for lease in free])} == {
         now + timedelta(milliseconds=LEASE_MS)
     }
     assert jobs.db.run(renew, [held]).renewed == {held.id}
@@ -373,8 +373,8 @@ def test_any_worker_rescues_unknown_jobs(jobs: JobTable) -> None:
     # contract: K2
     unknown = jobs.running(2, job="gone", queue="nobody's", lease=timedelta(seconds=-1))
     fresh = jobs.running(2, job="gone")
-    assert {record.id for record in jobs.rescue()} == {hold.id for hold in unknown}
-    assert {row.state for row in jobs.rows([hold.id for hold in fresh])} == {"running"}
+    assert {record.id for record in jobs.rescue()} == {lease.id for lease in unknown}
+    assert {row.state for row in jobs.rows([lease.id for lease in fresh])} == {"running"}
 
 
 def test_rescue_goes_in_bounded_steps_the_oldest_first(jobs: JobTable) -> None:
@@ -430,7 +430,7 @@ def just_before(jobs: JobTable, words: str, change: Callable[[], object]) -> Ite
 def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Engine, step: str) -> None:
     # contract: L1
     if step == "rescue":
-        changed, same = (hold.id for hold in jobs.running(2, lease=timedelta(seconds=-1)))
+        changed, same = (lease.id for lease in jobs.running(2, lease=timedelta(seconds=-1)))
         new = {"lease_expires_at": NOON + timedelta(seconds=30)}
     else:
         changed, same = jobs.add(2, attempt=5, max_attempts=5)
@@ -463,9 +463,9 @@ def test_only_a_dead_workers_leases_are_expired_early(jobs: JobTable) -> None:
 @pytest.mark.sql
 def test_a_dead_worker_stays_listed_until_its_leases_have_ended(jobs: JobTable) -> None:
     # contract: K9
-    [hold] = jobs.running(claimed_by="host:1-a")
+    [lease] = jobs.running(claimed_by="host:1-a")
     jobs.db.run(write_alive, "host:1-a", "1", {}, "here")
     with failing(sa.Engine, lambda sql: "UPDATE rowlock_job" in sql, KeyError, 1), pytest.raises(KeyError):
         jobs.db.run(free, ["host:1-a"])
     jobs.db.run(free, jobs.db.run(in_namespace, "here"))  # as the next worker does
-    assert ([record.id for record in jobs.rescue()], jobs.db.run(in_namespace, "here")) == ([hold.id], [])
+    assert ([record.id for record in jobs.rescue()], jobs.db.run(in_namespace, "here")) == ([lease.id], [])

@@ -60,11 +60,11 @@ async def test_a_session_that_fails_to_open_returns_its_connection(
     # contract: K2
     sessions: list[LockSession] = []
 
-    def fail(held: LockSession, **_: object) -> None:
-        sessions.append(held)  # or the garbage collector would return the connection
+    def fail(lock_session: LockSession, **_: object) -> None:
+        sessions.append(lock_session)  # or the garbage collector would return the connection
         if is_cut:
             database.disconnect()
-        held.sync.exec_driver_sql("SELECT no_such_column")
+        lock_session.sync.exec_driver_sql("SELECT no_such_column")
 
     monkeypatch.setattr(LockSession, "_limit_silence", fail)
     with pytest.raises(DatabaseUnavailable if is_cut else sa.exc.DBAPIError):
@@ -76,28 +76,28 @@ async def test_an_async_handler_closes_the_session_that_was_given_up_while_it_ra
     pool: HandlerPool, source: Any
 ) -> None:
     # contract: K2
-    held = await aopen_lock_session(pool, source, BOUND)
-    async with aworking(held, pool, BOUND):
-        assert not held.give_up()
-    assert held.sync.closed
+    lock_session = await aopen_lock_session(pool, source, BOUND)
+    async with aworking(lock_session, pool, BOUND):
+        assert not lock_session.give_up()
+    assert lock_session.sync.closed
 
 
 async def test_a_rollback_that_times_out_keeps_the_handlers_error(
     pool: HandlerPool, source: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: K2
-    held = await aopen_lock_session(pool, source, BOUND)
-    monkeypatch.setattr(held, "_undo", lambda: await_only(asyncio.Event().wait()))
+    lock_session = await aopen_lock_session(pool, source, BOUND)
+    monkeypatch.setattr(lock_session, "_undo", lambda: await_only(asyncio.Event().wait()))
 
     async def handle() -> None:
-        async with aworking(held, pool, BOUND):
+        async with aworking(lock_session, pool, BOUND):
             monkeypatch.setattr(pool.db, "within", lambda _: asyncio.timeout(0))
             raise LookupError
 
     with pytest.raises(LookupError):
         await handle()
-    assert not held.is_free
-    await held.aconnection.close()
+    assert not lock_session.is_free
+    await lock_session.aconnection.close()
     await pool.aclose()
 
 
@@ -108,9 +108,9 @@ def test_a_released_row_is_not_settled_after_another_worker_has_run_it(live: Liv
     mail.add("taken over", "untouched", attempt=1)
     with Hand(mail) as first, Hand(mail) as second:
         settlements = [first.said(record, Returned(None)) for record in first.take(2)]
-        first._held.undo()
+        first._lock_session.undo()
         second.end(second.take(), Returned(Retry(60)))
-        assert first._held.relock_and_settle(settlements) == [SettleResult.LOST, SettleResult.SETTLED]
+        assert first._lock_session.relock_and_settle(settlements) == [SettleResult.LOST, SettleResult.SETTLED]
     assert mail.bodies() == ["taken over"]
 
 
@@ -123,7 +123,7 @@ def test_a_lost_session_is_not_taken_for_a_refused_settlement(live: Live, databa
         [record] = hand.take()
         database.disconnect()
         with pytest.raises(sa.exc.DBAPIError):
-            hand._held.relock_and_settle([hand.said(record, Returned(None))])
+            hand._lock_session.relock_and_settle([hand.said(record, Returned(None))])
 
 
 def test_the_start_of_a_suspect_is_not_counted_while_its_row_is_locked(live: Live, database: Database) -> None:
@@ -133,8 +133,8 @@ def test_the_start_of_a_suspect_is_not_counted_while_its_row_is_locked(live: Liv
     with Hand(mail) as hand:
         with Blocker(database) as blocker:
             blocker.lock_row("mail", id=id_)
-            assert not hand._held.count_start(id_)
-        assert hand._held.count_start(id_)
+            assert not hand._lock_session.count_start(id_)
+        assert hand._lock_session.count_start(id_)
     assert mail.row(id_).attempt == 2
 
 
@@ -180,13 +180,15 @@ async def test_a_session_that_seems_lost_releases_its_row(
     mail = Queue(live, form, "attempt", "run_at")
     sessions: list[LockSession] = []
     hold = connections.LockConnections.hold
-    monkeypatch.setattr(connections.LockConnections, "hold", lambda *args: sessions.append(args[1].held) or hold(*args))
+    monkeypatch.setattr(
+        connections.LockConnections, "hold", lambda *args: sessions.append(args[1].lock_session) or hold(*args)
+    )
     monkeypatch.setattr(SessionMonitor, "pace_s", 0.01)
 
     @mail.subscribe()
     async def send(body: str) -> None:
         if len(sessions) == 1:
-            monkeypatch.setattr(LockSession, "is_cut", property(lambda held: held is sessions[0]))
+            monkeypatch.setattr(LockSession, "is_cut", property(lambda lock_session: lock_session is sessions[0]))
             await asyncio.Event().wait()
 
     mail.add("a")

@@ -257,15 +257,15 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.holders)
     @rule(numbers=st.lists(some, min_size=1, max_size=4), crossed=seldom)
     def renew(self, numbers: list[int], crossed: bool) -> None:
-        holds = [LeaseRef(h.id, h.token, h.lease_ms) for h in self.holders_of(numbers)]
+        leases = [LeaseRef(h.id, h.token, h.lease_ms) for h in self.holders_of(numbers)]
         if crossed:  # the tokens of the batch, but not in pairs
-            holds = [LeaseRef(h.id, holds[n - 1].token, h.lease_ms) for n, h in enumerate(holds)]
-        if len(holds) == 1 and holds[0].id not in self.model.locked:
-            assert self.db.run(renew_one, holds[0]) is (self.model.renew(*holds[0]) == "renewed")
+            leases = [LeaseRef(h.id, leases[n - 1].token, h.lease_ms) for n, h in enumerate(leases)]
+        if len(leases) == 1 and leases[0].id not in self.model.locked:
+            assert self.db.run(renew_one, leases[0]) is (self.model.renew(*leases[0]) == "renewed")
             return
-        answer = self.db.run(renew, holds)
+        answer = self.db.run(renew, leases)
         said = {id_: name for name, ids in answer._asdict().items() for id_ in ids}
-        assert said == {hold.id: self.model.renew(*hold) for hold in holds}
+        assert said == {each.id: self.model.renew(*each) for each in leases}
 
     @precondition(lambda self: self.holders)
     @rule(ends=st.lists(st.tuples(some, kinds, waits), min_size=1, max_size=4), crossed=seldom, repeated=st.booleans())
@@ -537,8 +537,8 @@ def row_of(state: str, compensation: str | None, hold: str | None) -> dict[str, 
 @pytest.mark.rest
 def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contract: L1
     [id_], accepted = jobs.add(), set[Any]()
-    states, holds = (*ACTIVE, *STOPPED, "succeeded", "cancelled"), (None, "debounce", "children", "compensation", "x")
-    for each in itertools.product(states, (*RUNNABLE, "running", "done", "x"), holds):
+    states, leases = (*ACTIVE, *STOPPED, "succeeded", "cancelled"), (None, "debounce", "children", "compensation", "x")
+    for each in itertools.product(states, (*RUNNABLE, "running", "done", "x"), leases):
         with suppress(sa.exc.DBAPIError):
             jobs.change(id_, **row_of(*each))
             accepted.add(each)

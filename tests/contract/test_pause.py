@@ -83,7 +83,7 @@ def test_pausing_adds_no_read_to_an_idle_poll(table: JobTable) -> None:  # contr
 
 
 def test_jobs_of_a_paused_queue_are_still_rescued(table: JobTable) -> None:  # contract: O5, K2
-    [lost] = [hold.id for hold in table.running(lease=timedelta(seconds=1))]
+    [lost] = [lease.id for lease in table.running(lease=timedelta(seconds=1))]
     [spent] = table.add(attempt=5)
     set_pause(table)
     table.clock.move(seconds=2)

@@ -36,23 +36,23 @@ def of_record(table: JobTable, id_: int) -> Progress | None:
 
 def test_only_the_last_attempt_counts(table: JobTable) -> None:
     # contract: P2 L1
-    [hold] = table.running()
-    table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(1, 10, "a")))])
-    table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(2, 10, "b")))])
+    [lease] = table.running()
+    table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(1, 10, "a")))])
+    table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(2, 10, "b")))])
     said = Progress(2, 10, "b", table.now())
-    assert of_record(table, hold.id) == said
-    table.change(hold.id, token="next")
-    assert of_record(table, hold.id) is None  # another attempt has begun, and has said nothing
+    assert of_record(table, lease.id) == said
+    table.change(lease.id, token="next")
+    assert of_record(table, lease.id) is None  # another attempt has begun, and has said nothing
     table.db.run(
         save_if_current,
         [
-            Attached(hold.id, "next", Attachment("progress", Progress(5))),
-            Attached(hold.id, hold.token, Attachment("progress", Progress(9))),
+            Attached(lease.id, "next", Attachment("progress", Progress(5))),
+            Attached(lease.id, lease.token, Attachment("progress", Progress(9))),
         ],
     )
-    assert of_record(table, hold.id) == Progress(5, None, None, table.now())
-    table.db.run(save_if_current, [Attached(hold.id + 1, "no job", Attachment("progress", Progress(1)))])
-    assert of_record(table, hold.id + 1) is None
+    assert of_record(table, lease.id) == Progress(5, None, None, table.now())
+    table.db.run(save_if_current, [Attached(lease.id + 1, "no job", Attachment("progress", Progress(1)))])
+    assert of_record(table, lease.id + 1) is None
 
 
 @pytest.mark.rest

@@ -114,7 +114,7 @@ def test_a_stale_settlement_changes_nothing(live: Live, form: str, database: Dat
         if form == "lease":
             clock.move(seconds=0.1)  # a lease that equals now is expired
         else:
-            late._held.sync.connection.driver_connection.close()
+            late._lock_session.sync.connection.driver_connection.close()
         with Hand(mail, clock=Clock(clock.now), **(options | {"seconds": 30})) as new:
             mine = new.take(3)
             assert bodies(mine) == ["a", "b", "c"]

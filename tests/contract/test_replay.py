@@ -101,7 +101,7 @@ def test_a_replayed_job_that_is_not_due_shows_its_last_error(app: App, table: Jo
 
 @pytest.mark.sql
 def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> None:  # contract: O2
-    [running] = [hold.id for hold in table.running()]
+    [running] = [lease.id for lease in table.running()]
     ended = {state: dead(table, state=state)[0] for state in ("succeeded", "cancelled")}
     [pending] = table.add()
     before = table.rows()

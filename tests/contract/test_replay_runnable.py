@@ -88,7 +88,7 @@ def test_a_timeout_that_the_lease_does_not_cover_stays_blocked(app: App, table: 
 def test_a_refused_release_gives_the_reason(app: App, table: JobTable) -> None:  # contract: O3, O2
     with pytest.raises(NotFound):
         app.jobs.replay(10_000, runnable=True)
-    [running] = [hold.id for hold in table.running()]
+    [running] = [lease.id for lease in table.running()]
     for id_, why in (
         (running, "running, not blocked"),
         (blocked(table, state="dead")[0], "dead, not blocked"),

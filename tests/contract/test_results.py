@@ -239,8 +239,10 @@ def test_the_holder_writes_result_and_success_atomically(table: JobTable) -> Non
     first, lost, plain = table.running(3)
     table.change(lost.id, token="somebody else's")
 
-    def returned(hold: Any, text: str) -> Settlement:
-        return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000))
+    def returned(lease: Any, text: str) -> Settlement:
+        return Settlement(
+            lease.id, lease.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000)
+        )
 
     settlements = [
         returned(first, "1"),
@@ -257,20 +259,20 @@ def test_the_holder_writes_result_and_success_atomically(table: JobTable) -> Non
 
 def test_a_job_without_a_result_sends_no_extra_statement(table: JobTable) -> None:
     # contract: P1
-    holds = table.running(5)
+    leases = table.running(5)
     with statements(table.db.engine()) as sent:
-        table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded") for hold in holds])
+        table.db.run(settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded") for lease in leases])
     assert not [statement for statement in sent if "rowlock_result" in statement or "rowlock_progress" in statement]
     assert len([statement for statement in sent if statement.startswith(("BEGIN", "COMMIT"))]) in (0, 2)  # SQLite: 2
 
 
 def test_many_large_results_settle_together(table: JobTable) -> None:
     # contract: P1; one statement of this size would be more than a server takes
-    holds = table.running(40)
+    leases = table.running(40)
     text = '"' + "x" * 1_000_000 + '"'
     settlements = [
-        Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000))
-        for hold in holds
+        Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000))
+        for lease in leases
     ]
     assert set(table.db.run(settle, settlements)) == {SettleResult.SETTLED}
     assert len(results(table.db)) == 40

@@ -29,18 +29,18 @@ def jobs(migrated_database: Database) -> Iterator[JobTable]:
         yield made
 
 
-def ack(hold: LeaseRef) -> Settlement:
-    return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded")
+def ack(lease: LeaseRef) -> Settlement:
+    return Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded")
 
 
-def failed(hold: LeaseRef, delay_ms: int | None = 1_000, **more: object) -> Settlement:
+def failed(lease: LeaseRef, delay_ms: int | None = 1_000, **more: object) -> Settlement:
     state = State.DEAD if delay_ms is None else State.PENDING
     values = {"category": ErrorCategory.FAILED, "error_class": "builtins.Boom", "summary": None, **more}
-    return Settlement(hold.id, hold.token, state, "failed", delay_ms=delay_ms, **values)  # type: ignore[arg-type]
+    return Settlement(lease.id, lease.token, state, "failed", delay_ms=delay_ms, **values)  # type: ignore[arg-type]
 
 
-def snooze(hold: LeaseRef, delay_ms: int) -> Settlement:
-    return Settlement(hold.id, hold.token, State.PENDING, "snooze", delay_ms=delay_ms, refund=True)
+def snooze(lease: LeaseRef, delay_ms: int) -> Settlement:
+    return Settlement(lease.id, lease.token, State.PENDING, "snooze", delay_ms=delay_ms, refund=True)
 
 
 # --- what is written --------------------------------------------------------------------------------------------------
@@ -48,21 +48,21 @@ def snooze(hold: LeaseRef, delay_ms: int) -> Settlement:
 
 def test_success_ends_the_record_and_clears_the_error_of_an_earlier_attempt(jobs: JobTable) -> None:
     # contract: S3
-    [hold] = jobs.running(error_category="failed", error_class="Old", error_summary="old")
+    [lease] = jobs.running(error_category="failed", error_class="Old", error_summary="old")
     now = jobs.clock.move(seconds=3)
-    assert jobs.db.run(settle, [ack(hold)]) == [SETTLED]
-    row = jobs.row(hold.id)
-    assert (row.state, row.finished_at, row.lease_expires_at, row.token) == ("succeeded", now, None, hold.token)
+    assert jobs.db.run(settle, [ack(lease)]) == [SETTLED]
+    row = jobs.row(lease.id)
+    assert (row.state, row.finished_at, row.lease_expires_at, row.token) == ("succeeded", now, None, lease.token)
     assert (row.error_category, row.error_class, row.error_summary) == (None, None, None)
     assert (row.attempt, row.payload) == (1, "{}")
 
 
 def test_a_failure_stores_its_error_and_backs_off_from_settlement(jobs: JobTable) -> None:
     # contract: R1
-    [hold] = jobs.running()
+    [lease] = jobs.running()
     now = jobs.clock.move(seconds=50)  # a long run: the wait is not counted from its start
-    assert jobs.db.run(settle, [failed(hold, 2_500, summary="safe")]) == [SETTLED]
-    row = jobs.row(hold.id)
+    assert jobs.db.run(settle, [failed(lease, 2_500, summary="safe")]) == [SETTLED]
+    row = jobs.row(lease.id)
     assert (row.state, row.run_at, row.finished_at) == ("pending", now + timedelta(seconds=2.5), None)
     assert (row.error_category, row.error_class, row.error_summary) == ("failed", "builtins.Boom", "safe")
     assert (row.attempt, row.lease_expires_at) == (1, None)
@@ -81,15 +81,15 @@ def test_the_longest_delays_can_be_written(jobs: JobTable) -> None:
 
 def test_the_last_failure_is_dead(jobs: JobTable) -> None:
     # contract: R1
-    [hold] = jobs.running()
-    assert jobs.db.run(settle, [failed(hold, None)]) == [SETTLED]
-    row = jobs.row(hold.id)
+    [lease] = jobs.running()
+    assert jobs.db.run(settle, [failed(lease, None)]) == [SETTLED]
+    row = jobs.row(lease.id)
     assert (row.state, row.error_category, row.finished_at) == ("dead", "failed", NOON)
 
 
 def test_retry_at_a_past_time_is_due_now(jobs: JobTable) -> None:
     # contract: R6
-    holds = jobs.running(4)
+    leases = jobs.running(4)
     instants = [
         NOON + timedelta(days=1, microseconds=1),
         NOON - timedelta(days=1),
@@ -97,7 +97,8 @@ def test_retry_at_a_past_time_is_due_now(jobs: JobTable) -> None:
         datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
     ]
     batch = [
-        Settlement(hold.id, hold.token, State.PENDING, "retry", at=at) for hold, at in zip(holds, instants, strict=True)
+        Settlement(lease.id, lease.token, State.PENDING, "retry", at=at)
+        for lease, at in zip(leases, instants, strict=True)
     ]
     assert jobs.db.run(settle, batch) == [SETTLED] * 4
     assert [row.run_at for row in jobs.rows()] == [instants[0], NOON, NOON, instants[3]]
@@ -105,9 +106,9 @@ def test_retry_at_a_past_time_is_due_now(jobs: JobTable) -> None:
 
 def test_a_snooze_refunds_the_attempt_and_keeps_the_earlier_error(jobs: JobTable) -> None:
     # contract: R6
-    [hold] = jobs.running(error_category="failed", error_class="Old", error_summary="old")
-    assert jobs.db.run(settle, [snooze(hold, 60_000)]) == [SETTLED]
-    row = jobs.row(hold.id)
+    [lease] = jobs.running(error_category="failed", error_class="Old", error_summary="old")
+    assert jobs.db.run(settle, [snooze(lease, 60_000)]) == [SETTLED]
+    row = jobs.row(lease.id)
     assert (row.state, row.attempt, row.run_at) == ("pending", 0, NOON + timedelta(minutes=1))
     assert (row.error_category, row.error_class, row.error_summary) == ("failed", "Old", "old")
 
@@ -128,10 +129,12 @@ def test_a_requeued_job_is_as_it_was_before_the_claim(jobs: JobTable) -> None:
 
 def test_a_blocked_record_is_kept_whole_with_its_attempt(jobs: JobTable) -> None:
     # contract: S4
-    [hold] = jobs.running(payload="{not json", key="k")
-    one = Settlement(hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD)
+    [lease] = jobs.running(payload="{not json", key="k")
+    one = Settlement(
+        lease.id, lease.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD
+    )
     assert jobs.db.run(settle, [one]) == [SETTLED]
-    row = jobs.row(hold.id)
+    row = jobs.row(lease.id)
     assert (row.state, row.error_category, row.attempt) == ("blocked", "corrupt_payload", 0)
     assert (row.payload, row.key, row.finished_at) == ("{not json", "k", NOON)
 
@@ -178,10 +181,10 @@ def test_no_error_text_can_fail_a_settlement(jobs: JobTable) -> None:
     from rowlock import Dead, SafeError
 
     errors = [Nasty("secret"), SafeError("a\0b\ud800c"), SafeError("é" * 600), Dead("\U0001f600" * 600), Dead("\0")]
-    holds = jobs.running(len(errors))
+    leases = jobs.running(len(errors))
     batch = [
         decide(Raised(error), id=h.id, token=h.token, attempt=1, max_attempts=5, backoff=Backoff(1, 1))
-        for error, h in zip(errors, holds, strict=True)
+        for error, h in zip(errors, leases, strict=True)
     ]
     assert jobs.db.run(settle, batch) == [SETTLED] * len(errors)
     rows = jobs.rows()
@@ -197,30 +200,30 @@ def test_no_error_text_can_fail_a_settlement(jobs: JobTable) -> None:
 # --- L6: set-wise, each on its own ------------------------------------------------------------------------------------
 
 
-def mixed(holds: list[LeaseRef]) -> list[Settlement]:
+def mixed(leases: list[LeaseRef]) -> list[Settlement]:
     makers = [
         ack,
-        lambda hold: failed(hold, hold.id * 1_000, error_class=f"C{hold.id}"),
-        lambda hold: failed(hold, None, summary=f"s{hold.id}"),
-        lambda hold: snooze(hold, hold.id * 10),
-        lambda hold: Settlement(hold.id, hold.token, State.PENDING, "retry", at=NOON + timedelta(days=hold.id)),
-        lambda hold: Settlement(hold.id, hold.token, State.SUCCEEDED, "drop"),
-        lambda hold: Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED),
+        lambda lease: failed(lease, lease.id * 1_000, error_class=f"C{lease.id}"),
+        lambda lease: failed(lease, None, summary=f"s{lease.id}"),
+        lambda lease: snooze(lease, lease.id * 10),
+        lambda lease: Settlement(lease.id, lease.token, State.PENDING, "retry", at=NOON + timedelta(days=lease.id)),
+        lambda lease: Settlement(lease.id, lease.token, State.SUCCEEDED, "drop"),
+        lambda lease: Settlement(lease.id, lease.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED),
     ]
-    return [makers[n % len(makers)](hold) for n, hold in enumerate(holds)]
+    return [makers[n % len(makers)](lease) for n, lease in enumerate(leases)]
 
 
 def test_one_conflict_undoes_no_other_settlement(jobs: JobTable) -> None:
     # contract: L6
-    holds = jobs.running(28)
-    stolen, expired, gone = holds[7], holds[8], holds[17]
+    leases = jobs.running(28)
+    stolen, expired, gone = leases[7], leases[8], leases[17]
     jobs.change(stolen.id, token="another's")
     jobs.change(expired.id, lease_expires_at=NOON)
     jobs.change(gone.id, state="dead")
     before = {row.id: row for row in jobs.rows()}
-    batch = mixed(holds)
+    batch = mixed(leases)
     lost = {stolen.id, expired.id, gone.id}
-    assert jobs.db.run(settle, batch) == [LOST if hold.id in lost else SETTLED for hold in holds]
+    assert jobs.db.run(settle, batch) == [LOST if lease.id in lost else SETTLED for lease in leases]
     for one, row in zip(batch, jobs.rows(), strict=True):
         if row.id in lost:
             assert row == before[row.id]
@@ -240,21 +243,23 @@ def test_a_value_that_differs_at_any_place_in_a_batch_is_kept(jobs: JobTable) ->
     # contract: L6
     for odd in range(3):
         values = [(9_000, "Odd") if n == odd else (1_000, "Usual") for n in range(3)]
-        holds = zip(jobs.running(3), values, strict=True)
-        jobs.db.run(settle, [failed(hold, delay_ms, error_class=name) for hold, (delay_ms, name) in holds])
+        leases = zip(jobs.running(3), values, strict=True)
+        jobs.db.run(settle, [failed(lease, delay_ms, error_class=name) for lease, (delay_ms, name) in leases])
         stored = [(row.run_at - NOON, row.error_class) for row in jobs.rows()[-3:]]
         assert stored == [(timedelta(milliseconds=delay_ms), name) for delay_ms, name in values]
 
 
 def test_only_held_jobs_get_their_results_and_failed_attempts(jobs: JobTable) -> None:
     # contract: L1, L6
-    holds = jobs.running(7)
+    leases = jobs.running(7)
     batch = [
-        Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=Attachment("results", (str(n), 1_000)))
-        for n, hold in enumerate(holds[:3])
+        Settlement(
+            lease.id, lease.token, State.SUCCEEDED, "succeeded", attachment=Attachment("results", (str(n), 1_000))
+        )
+        for n, lease in enumerate(leases[:3])
     ]
-    batch += [failed(hold, error_class=f"C{n}") for n, hold in enumerate(holds[3:6])]
-    for lost in (holds[1], holds[4]):
+    batch += [failed(lease, error_class=f"C{n}") for n, lease in enumerate(leases[3:6])]
+    for lost in (leases[1], leases[4]):
         jobs.change(lost.id, token="another's")
 
     for table, one in (("rowlock_result", batch[0]), ("rowlock_attempt", batch[3])):
@@ -262,25 +267,25 @@ def test_only_held_jobs_get_their_results_and_failed_attempts(jobs: JobTable) ->
             jobs.db.run(settle, [one])
     assert set(jobs.states()) == {"running"}
 
-    jobs.db.run(settle, [*batch, snooze(holds[6], 1)])
+    jobs.db.run(settle, [*batch, snooze(leases[6], 1)])
 
     results = sa.select(schema.result.c.job_id, schema.result.c.value)
     failures = sa.select(schema.attempt.c.job_id, schema.attempt.c.error_class)
     assert [
         sorted(jobs.db.run(lambda conn, _, query=query: conn.execute(query).all())) for query in (results, failures)
     ] == [
-        [(holds[0].id, "0"), (holds[2].id, "2")],
-        [(holds[3].id, "C0"), (holds[5].id, "C2")],
+        [(leases[0].id, "0"), (leases[2].id, "2")],
+        [(leases[3].id, "C0"), (leases[5].id, "C2")],
     ]
 
 
 def test_cancels_and_sagas_in_a_batch_affect_only_their_own_jobs(jobs: JobTable) -> None:
     # contract: L1, L6, O4, U20
-    def rejected(hold: LeaseRef) -> Settlement:
-        return Settlement(hold.id, hold.token, State.DEAD, "dead", category=ErrorCategory.REJECTED)
+    def rejected(lease: LeaseRef) -> Settlement:
+        return Settlement(lease.id, lease.token, State.DEAD, "dead", category=ErrorCategory.REJECTED)
 
-    def returned(hold: LeaseRef) -> Settlement:
-        return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", yields_to_cancel=True)
+    def returned(lease: LeaseRef) -> Settlement:
+        return Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded", yields_to_cancel=True)
 
     plain, cancelled, completed, lost = jobs.running(4)
     saga, lost_saga, retrying_saga, cancelled_saga, completed_saga = jobs.running(5, compensation="outstanding")
@@ -310,34 +315,34 @@ def test_cancels_and_sagas_in_a_batch_affect_only_their_own_jobs(jobs: JobTable)
 
 def test_results_are_in_the_order_of_the_settlements(jobs: JobTable) -> None:
     # contract: L6
-    holds = jobs.running(9)
-    for hold in holds[::3]:
-        jobs.change(hold.id, token="another's")
-    batch = mixed(holds)[::-1]
+    leases = jobs.running(9)
+    for lease in leases[::3]:
+        jobs.change(lease.id, token="another's")
+    batch = mixed(leases)[::-1]
     assert jobs.db.run(settle, batch) == [LOST if n % 3 == 0 else SETTLED for n in range(9)][::-1]
 
 
 @pytest.mark.parametrize("number", [7, 8, 9, 24, 25, 100])
 def test_a_bulk_settlement_affects_only_held_jobs(jobs: JobTable, number: int) -> None:
     # contract: L1, L6
-    holds = jobs.running(number)
-    assert jobs.db.run(settle, [ack(hold) for hold in holds[: number // 2]]) == [SETTLED] * (number // 2)
-    jobs.change(holds[-1].id, token="another's")
-    jobs.change(holds[-2].id, lease_expires_at=NOON)
+    leases = jobs.running(number)
+    assert jobs.db.run(settle, [ack(lease) for lease in leases[: number // 2]]) == [SETTLED] * (number // 2)
+    jobs.change(leases[-1].id, token="another's")
+    jobs.change(leases[-2].id, lease_expires_at=NOON)
     before = {row.id: row for row in jobs.rows()}
-    rest = holds[number // 2 :]
-    assert jobs.db.run(settle, [ack(hold) for hold in rest]) == [SETTLED] * (len(rest) - 2) + [LOST] * 2
+    rest = leases[number // 2 :]
+    assert jobs.db.run(settle, [ack(lease) for lease in rest]) == [SETTLED] * (len(rest) - 2) + [LOST] * 2
     rows = {row.id: row for row in jobs.rows()}
     assert [row.state for row in rows.values()] == ["succeeded"] * (number - 2) + ["running"] * 2
-    assert [rows[hold.id] for hold in holds[-2:]] == [before[hold.id] for hold in holds[-2:]]
+    assert [rows[lease.id] for lease in leases[-2:]] == [before[lease.id] for lease in leases[-2:]]
 
 
 def test_bulk_settlement_uses_one_statement_per_outcome(jobs: JobTable) -> None:
     # contract: L6
-    holds = jobs.running(150, token="same")
+    leases = jobs.running(150, token="same")
     batch = [
-        failed(hold, hold.id, error_class=f"C{hold.id}", summary=f"s{hold.id}") if n % 3 else ack(hold)
-        for n, hold in enumerate(holds)
+        failed(lease, lease.id, error_class=f"C{lease.id}", summary=f"s{lease.id}") if n % 3 else ack(lease)
+        for n, lease in enumerate(leases)
     ]
     with statements(jobs.db.engine()) as sent:
         assert jobs.db.run(settle, batch) == [SETTLED] * 150
@@ -354,9 +359,9 @@ def test_bulk_settlement_uses_one_statement_per_outcome(jobs: JobTable) -> None:
 
 def test_large_settlements_are_split_into_statements(jobs: JobTable) -> None:
     # contract: L6
-    holds = jobs.running(1_203, token="same")
-    jobs.change(holds[600].id, token="another's")
-    verdicts = jobs.db.run(settle, [ack(hold) for hold in holds])
+    leases = jobs.running(1_203, token="same")
+    jobs.change(leases[600].id, token="another's")
+    verdicts = jobs.db.run(settle, [ack(lease) for lease in leases])
     assert [n for n, verdict in enumerate(verdicts) if verdict is not SETTLED] == [600]
     assert sum(row.state == "succeeded" for row in jobs.rows()) == 1_202
 
@@ -364,14 +369,14 @@ def test_large_settlements_are_split_into_statements(jobs: JobTable) -> None:
 @SERVERS
 def test_a_row_that_an_operator_holds_delays_only_its_own_settlement(jobs: JobTable, database: Database) -> None:
     # contract: L6
-    holds = jobs.running(14)
-    held, lost = holds[3], holds[4]
+    leases = jobs.running(14)
+    held, lost = leases[3], leases[4]
     jobs.change(lost.id, token="another's")
-    batch = mixed(holds)
+    batch = mixed(leases)
     with Blocker(database) as operator:
         operator.lock_row("rowlock_job", id=held.id)
         verdicts = jobs.db.run(settle, batch)
-        assert verdicts == [{held.id: BUSY, lost.id: LOST}.get(hold.id, SETTLED) for hold in holds]
+        assert verdicts == [{held.id: BUSY, lost.id: LOST}.get(lease.id, SETTLED) for lease in leases]
         operator.rollback()
     assert jobs.row(held.id).state == "running"
     assert jobs.db.run(settle_one, batch[3]) is SETTLED

@@ -121,12 +121,12 @@ def test_a_job_that_is_replayed_during_a_sweep_keeps_its_steps(shop: Shop, monke
     def replay_first(conn: sa.Connection, db: Any, subject: Any, branch: int, keys: Any) -> Any:
         if subject.name == "rowlock_job":
             conn.exec_driver_sql("UPDATE rowlock_job SET state = 'pending', finished_at = NULL")
-        return hold(conn, db, subject, branch, keys)
+        return lock_rows(conn, db, subject, branch, keys)
 
     shop.run(id := order.enqueue().id)
     shop.t.jobs.cancel(id)
-    hold = retention.hold
-    monkeypatch.setattr(retention, "hold", replay_first)
+    lock_rows = retention.lock_rows
+    monkeypatch.setattr(retention, "lock_rows", replay_first)
     shop.t.advance(days=400)
     shop.t.sweep()
     assert (shop.t.jobs.get(id).state, list(shop.t.steps(id))) == ("pending", ["a"])

@@ -1,4 +1,4 @@
-"""A stopped saga keeps its key and its parent, a held job can't be claimed, and a late cancel stops nothing."""
+"""A stopped saga keeps its key and its parent, a job on hold can't be claimed, and a late cancel stops nothing."""
 
 from __future__ import annotations
 

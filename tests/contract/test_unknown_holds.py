@@ -25,7 +25,7 @@ HOUR = timedelta(hours=1)
 
 
 def held_jobs(table: JobTable) -> list[int]:
-    """Add held jobs that would otherwise be claimed, blocked, woken, expired, exhausted or invalid."""
+    """Add jobs on hold that would otherwise be claimed, blocked, woken, expired, exhausted or invalid."""
     now = table.now()
     kinds: list[dict[str, Any]] = [
         {},

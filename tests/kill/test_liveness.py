@@ -23,7 +23,7 @@ from support.waiting import wait_until_async
 HOLDER = """
 import os, sys
 from rowlock.worker.runtime import liveness, this_process
-liveness.hold()
+liveness.lock_own_file()
 name = this_process.name()
 if os.fork() == 0:
     print(name, flush=True)

@@ -48,12 +48,12 @@ def joined(jobs: JobTable, id_: int, session: Session) -> State:
     return operation.run(jobs.db, cancel_one(jobs.db, id_), session.connection())
 
 
-def settlement(hold: LeaseRef, state: State, outcome: str, **values: Any) -> Settlement:
-    return Settlement(hold.id, hold.token, state, outcome, **values)
+def settlement(lease: LeaseRef, state: State, outcome: str, **values: Any) -> Settlement:
+    return Settlement(lease.id, lease.token, state, outcome, **values)
 
 
-def retry(hold: LeaseRef) -> Settlement:
-    return settlement(hold, State.PENDING, "failed", delay_ms=0, category=ErrorCategory.FAILED)
+def retry(lease: LeaseRef) -> Settlement:
+    return settlement(lease, State.PENDING, "failed", delay_ms=0, category=ErrorCategory.FAILED)
 
 
 def carried(jobs: JobTable) -> list[int]:
@@ -79,8 +79,8 @@ def test_a_waiting_record_that_somebody_has_locked_counts_as_running(
         assert [record.id for record in jobs.claim(5)] == [other]
         blocker.rollback() if how == "rolls back" else blocker.commit()
     assert [(record.id, bool(record.cancelled)) for record in jobs.claim(5)] == [(id_, True)]
-    [hold] = [LeaseRef(row.id, row.token, 60_000) for row in jobs.rows([id_])]
-    assert jobs.db.run(settle, [retry(hold)]) == [SettleResult.CANCELLED]
+    [lease] = [LeaseRef(row.id, row.token, 60_000) for row in jobs.rows([id_])]
+    assert jobs.db.run(settle, [retry(lease)]) == [SettleResult.CANCELLED]
     assert jobs.row(id_).state == "cancelled"
 
 
@@ -109,19 +109,19 @@ def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
     jobs: JobTable, database: Database, how: str
 ) -> None:
     # contract: O4, L1, L2
-    [hold] = jobs.running(lease=timedelta(seconds=-1))
+    [lease] = jobs.running(lease=timedelta(seconds=-1))
     with Blocker(database) as blocker:
-        blocker.lock_row("rowlock_job", id=hold.id)
+        blocker.lock_row("rowlock_job", id=lease.id)
         if how == "changes it":
-            blocker.execute("UPDATE rowlock_job SET headers = '{}' WHERE id = :id", id=hold.id)
-        assert cancel(jobs, hold.id) is State.RUNNING
+            blocker.execute("UPDATE rowlock_job SET headers = '{}' WHERE id = :id", id=lease.id)
+        assert cancel(jobs, lease.id) is State.RUNNING
         assert carried(jobs) == []
         blocker.rollback() if how == "rolls back" else blocker.commit()
-    late = settlement(hold, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
+    late = settlement(lease, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
     assert jobs.db.run(settle_one, late) is SettleResult.LOST
     before = jobs.now()
-    assert carried(jobs) == [hold.id]
-    row = jobs.row(hold.id)
+    assert carried(jobs) == [lease.id]
+    row = jobs.row(lease.id)
     assert (row.state, row.token) == ("cancelled", None)
     assert before <= row.finished_at <= jobs.now()
 
@@ -144,18 +144,18 @@ def test_an_uncommitted_cancel_blocks_only_its_own_job(jobs: JobTable, database:
 @pytest.mark.parametrize("claimed", [False, True])
 def test_a_retry_settles_while_the_cancel_is_not_committed(jobs: JobTable, engine: sa.Engine, claimed: bool) -> None:
     # contract: O4
-    [hold] = jobs.running()
+    [lease] = jobs.running()
     with Session(engine) as session:
-        assert joined(jobs, hold.id, session) is State.RUNNING
-        assert jobs.db.run(settle, [retry(hold)]) == [SettleResult.SETTLED]
+        assert joined(jobs, lease.id, session) is State.RUNNING
+        assert jobs.db.run(settle, [retry(lease)]) == [SettleResult.SETTLED]
         if claimed:
             [record] = jobs.claim()
-            assert (record.id, bool(record.cancelled)) == (hold.id, False)
+            assert (record.id, bool(record.cancelled)) == (lease.id, False)
         session.commit()
     if not claimed:
         [record] = jobs.claim()
-        assert (record.id, bool(record.cancelled)) == (hold.id, True)
-    assert jobs.db.run(cancel_requested, [hold.id]) == {hold.id}  # its worker sees it
+        assert (record.id, bool(record.cancelled)) == (lease.id, True)
+    assert jobs.db.run(cancel_requested, [lease.id]) == {lease.id}  # its worker sees it
     again = LeaseRef(record.id, record.token, record.lease_ms)
     assert jobs.db.run(settle, [retry(again)]) == [SettleResult.CANCELLED]
     assert jobs.claim() == []
@@ -175,14 +175,14 @@ def test_the_record_ends_while_the_cancel_is_not_committed(
     jobs: JobTable, engine: sa.Engine, state: State, values: dict[str, Any], end: str
 ) -> None:
     # contract: O4
-    [hold] = jobs.running(key="k")
+    [lease] = jobs.running(key="k")
     with Session(engine) as session:
-        assert joined(jobs, hold.id, session) is State.RUNNING
-        assert jobs.db.run(settle, [settlement(hold, state, "x", **values)]) == [SettleResult.SETTLED]
+        assert joined(jobs, lease.id, session) is State.RUNNING
+        assert jobs.db.run(settle, [settlement(lease, state, "x", **values)]) == [SettleResult.SETTLED]
         jobs.add(key="k")
         session.commit()
-    assert carried(jobs) == ([hold.id] if end == "cancelled" else [])
-    assert jobs.row(hold.id).state == end
+    assert carried(jobs) == ([lease.id] if end == "cancelled" else [])
+    assert jobs.row(lease.id).state == end
     assert jobs.cancels() == {}
 
 
@@ -196,34 +196,34 @@ def replay(jobs: JobTable, id_: int) -> None:
 @pytest.mark.parametrize("category", ["failed", "rejected"])
 def test_a_replay_deletes_a_stale_cancel_request(jobs: JobTable, category: str) -> None:
     # contract: O4, O2
-    [hold] = jobs.running()
-    cancel(jobs, hold.id)
-    jobs.change(hold.id, state="dead", lease_expires_at=None, error_category=category)
-    replay(jobs, hold.id)
+    [lease] = jobs.running()
+    cancel(jobs, lease.id)
+    jobs.change(lease.id, state="dead", lease_expires_at=None, error_category=category)
+    replay(jobs, lease.id)
     assert (carried(jobs), jobs.cancels()) == ([], {})
     [record] = jobs.claim()
-    assert (record.id, bool(record.cancelled)) == (hold.id, False)
-    assert cancel(jobs, hold.id) is State.RUNNING  # the next life can be cancelled as the first one could
-    assert list(jobs.cancels()) == [hold.id]
+    assert (record.id, bool(record.cancelled)) == (lease.id, False)
+    assert cancel(jobs, lease.id) is State.RUNNING  # the next life can be cancelled as the first one could
+    assert list(jobs.cancels()) == [lease.id]
 
 
 @SERVERS
 def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: Database) -> None:
     # contract: O4, O2
-    [hold] = jobs.running()
-    cancel(jobs, hold.id)
-    jobs.change(hold.id, state="dead", lease_expires_at=None, error_category="failed")
+    [lease] = jobs.running()
+    cancel(jobs, lease.id)
+    jobs.change(lease.id, state="dead", lease_expires_at=None, error_category="failed")
     with Blocker(database) as blocker:  # a replay in an open transaction
-        blocker.lock_row("rowlock_job", id=hold.id)
+        blocker.lock_row("rowlock_job", id=lease.id)
         blocker.execute(
-            "UPDATE rowlock_job SET state = 'pending', finished_at = NULL, attempt = 0 WHERE id = :id", id=hold.id
+            "UPDATE rowlock_job SET state = 'pending', finished_at = NULL, attempt = 0 WHERE id = :id", id=lease.id
         )
         assert carried(jobs) == []
-        assert list(jobs.cancels()) == [hold.id]  # it could not see the record, so it keeps the cancel
-        blocker.execute("DELETE FROM rowlock_cancel WHERE job_id = :id", id=hold.id)
+        assert list(jobs.cancels()) == [lease.id]  # it could not see the record, so it keeps the cancel
+        blocker.execute("DELETE FROM rowlock_cancel WHERE job_id = :id", id=lease.id)
         assert carried(jobs) == []
         blocker.commit()
-    assert (jobs.row(hold.id).state, jobs.cancels()) == ("pending", {})
+    assert (jobs.row(lease.id).state, jobs.cancels()) == ("pending", {})
 
 
 @SERVERS
@@ -231,9 +231,9 @@ def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: D
 def test_a_locked_cancel_request_is_skipped(jobs: JobTable, database: Database, state: str) -> None:
     # contract: O4
     first, second = jobs.running(2)
-    for hold in (first, second):
-        cancel(jobs, hold.id)
-        jobs.change(hold.id, state=state, lease_expires_at=None)
+    for lease in (first, second):
+        cancel(jobs, lease.id)
+        jobs.change(lease.id, state=state, lease_expires_at=None)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_cancel", job_id=first.id)
         assert carried(jobs) == ([second.id] if state == "dead" else [])

@@ -37,23 +37,23 @@ def jobs(migrated_database: Database) -> Iterator[JobTable]:
         yield made
 
 
-def renewing(jobs: JobTable, hold: LeaseRef) -> bool:
-    return jobs.db.run(renew_one, hold)
+def renewing(jobs: JobTable, lease: LeaseRef) -> bool:
+    return jobs.db.run(renew_one, lease)
 
 
-def settling(jobs: JobTable, hold: LeaseRef) -> bool:
-    verdict = jobs.db.run(settle_one, Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded"))
+def settling(jobs: JobTable, lease: LeaseRef) -> bool:
+    verdict = jobs.db.run(settle_one, Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded"))
     return {SettleResult.SETTLED: True, SettleResult.LOST: False}[verdict]
 
 
-def cancelling(jobs: JobTable, hold: LeaseRef) -> bool:
-    one = Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
+def cancelling(jobs: JobTable, lease: LeaseRef) -> bool:
+    one = Settlement(lease.id, lease.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
     return {SettleResult.SETTLED: True, SettleResult.LOST: False}[jobs.db.run(settle_one, one)]
 
 
-def settling_with_others(jobs: JobTable, hold: LeaseRef) -> bool:
+def settling_with_others(jobs: JobTable, lease: LeaseRef) -> bool:
     """Through the set-wise call, singly afterwards if somebody has the row: what the settler does."""
-    one = Settlement(hold.id, hold.token, State.PENDING, "retry", delay_ms=0)
+    one = Settlement(lease.id, lease.token, State.PENDING, "retry", delay_ms=0)
     verdict = jobs.db.run(settle, [one])[0]
     if verdict is SettleResult.BUSY:
         verdict = jobs.db.run(settle_one, one)
@@ -67,13 +67,13 @@ class Wait:
     """An act that waits at the row, behind a blocker; `passed` returns when the database's clock says so."""
 
     def __init__(
-        self, jobs: JobTable, blocker: Blocker, hold: LeaseRef, act: Callable[[JobTable, LeaseRef], bool]
+        self, jobs: JobTable, blocker: Blocker, lease: LeaseRef, act: Callable[[JobTable, LeaseRef], bool]
     ) -> None:
         self.jobs = jobs
-        self.hold = hold
-        blocker.lock_row("rowlock_job", id=hold.id)
+        self.job = lease
+        blocker.lock_row("rowlock_job", id=lease.id)
         self.begun = jobs.now()
-        self.result: Future[bool] = in_background(lambda: act(jobs, hold))
+        self.result: Future[bool] = in_background(lambda: act(jobs, lease))
         wait_until(lambda: jobs.database.waiting() >= 1 or self.result.done())
 
     def passed(self, span: timedelta) -> None:
@@ -87,8 +87,8 @@ class ShortWait(Wait):
     def __init__(self, jobs: JobTable, blocker: Blocker, act: Callable[[JobTable, LeaseRef], bool]) -> None:
         for longer in (1, 4, 16, 64):
             self.lease = SHORT * longer
-            [hold] = jobs.running(lease=self.lease)
-            super().__init__(jobs, blocker, hold, act)
+            [lease] = jobs.running(lease=self.lease)
+            super().__init__(jobs, blocker, lease, act)
             if not self.result.done():
                 return
             assert self.result.result() is False
@@ -118,14 +118,14 @@ def test_a_lease_that_ends_during_the_wait_is_refused(
     # contract: L2
     with Blocker(database) as blocker:
         wait = ShortWait(jobs, blocker, act)
-        hold = wait.hold
+        lease = wait.job
         if how == "changes it":
-            blocker.execute("UPDATE rowlock_job SET headers = 'x' WHERE id = :id", id=hold.id)
+            blocker.execute("UPDATE rowlock_job SET headers = 'x' WHERE id = :id", id=lease.id)
         wait.outlast()
         blocker.rollback() if how == "rolls back" else blocker.commit()
         assert wait.result.result(10) is False
-    row = jobs.row(hold.id)
-    assert (row.state, row.token) == ("running", hold.token)
+    row = jobs.row(lease.id)
+    assert (row.state, row.token) == ("running", lease.token)
     assert row.lease_expires_at <= wait.begun + wait.lease
 
 
@@ -144,7 +144,7 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
         wait = ShortWait(jobs, blocker, renewing)
         if ends == "was renewed":
             renewed = "UPDATE rowlock_job SET lease_expires_at = now() + interval '1 minute' WHERE id = :id"
-            blocker.execute(renewed, id=wait.hold.id)
+            blocker.execute(renewed, id=wait.job.id)
         wait.outlast()
         blocker.commit()
         assert wait.result.result(10) is (ends == "was renewed")
@@ -153,17 +153,17 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
 @pytest.mark.parametrize("how", ["changes it", pytest.param("only locks it", marks=pytest.mark.main), "rolls back"])
 def test_a_renewal_counts_the_lease_from_the_end_of_the_lock_wait(jobs: JobTable, database: Database, how: str) -> None:
     # contract: L2
-    [hold] = jobs.running(lease=timedelta(minutes=1))
-    hold = hold._replace(lease_ms=5_000)
+    [lease] = jobs.running(lease=timedelta(minutes=1))
+    lease = lease._replace(lease_ms=5_000)
     with Blocker(database) as blocker:
-        wait = Wait(jobs, blocker, hold, renewing)
+        wait = Wait(jobs, blocker, lease, renewing)
         if how == "changes it":
-            blocker.execute("UPDATE rowlock_job SET headers = 'x' WHERE id = :id", id=hold.id)
+            blocker.execute("UPDATE rowlock_job SET headers = 'x' WHERE id = :id", id=lease.id)
         wait.passed(SHORT)
         until = jobs.now()
         blocker.rollback() if how == "rolls back" else blocker.commit()
         assert wait.result.result(10) is True
-    assert until + timedelta(seconds=5) <= jobs.row(hold.id).lease_expires_at <= jobs.now() + timedelta(seconds=5)
+    assert until + timedelta(seconds=5) <= jobs.row(lease.id).lease_expires_at <= jobs.now() + timedelta(seconds=5)
 
 
 @pytest.mark.parametrize("act", ACTS)
@@ -174,14 +174,14 @@ def test_a_lease_renewed_during_the_lock_wait_stays_valid(
     longer = jobs.now() + timedelta(minutes=2)
     with Blocker(database) as blocker:
         wait = ShortWait(jobs, blocker, act)
-        hold = wait.hold
+        lease = wait.job
         value = jobs.db.dialect.to_db(longer)
-        blocker.execute("UPDATE rowlock_job SET lease_expires_at = :lease WHERE id = :id", id=hold.id, lease=value)
+        blocker.execute("UPDATE rowlock_job SET lease_expires_at = :lease WHERE id = :id", id=lease.id, lease=value)
         wait.outlast()
         blocker.commit()
         assert wait.result.result(10) is True
-    row = jobs.row(hold.id)
-    assert row.token == hold.token
+    row = jobs.row(lease.id)
+    assert row.token == lease.token
     assert row.state == {"renewing": "running", "settling": "succeeded"}.get(act.__name__, "pending")
 
 
@@ -193,14 +193,14 @@ def test_a_holder_that_lost_the_job_while_waiting_changes_nothing(
     jobs: JobTable, database: Database, act: Callable[[JobTable, LeaseRef], bool], change: str
 ) -> None:
     # contract: L1
-    [hold] = jobs.running()
+    [lease] = jobs.running()
     with Blocker(database) as blocker:
-        wait = Wait(jobs, blocker, hold, act)
-        blocker.execute(f"UPDATE rowlock_job SET {change} WHERE id = :id", id=hold.id)
+        wait = Wait(jobs, blocker, lease, act)
+        blocker.execute(f"UPDATE rowlock_job SET {change} WHERE id = :id", id=lease.id)
         blocker.commit()
-        before = jobs.row(hold.id)
+        before = jobs.row(lease.id)
         assert wait.result.result(10) is False
-    assert jobs.row(hold.id) == before
+    assert jobs.row(lease.id) == before
 
 
 @pytest.mark.parametrize("act", [renewing, settling])
@@ -209,14 +209,14 @@ def test_a_wait_for_a_row_is_bounded_and_distinguished_from_an_outage(
 ) -> None:
     # contract: K2
     with JobTable(migrated_database, real_time=True, wait_ms=200) as jobs:
-        [hold] = jobs.running()
+        [lease] = jobs.running()
         with Blocker(migrated_database) as blocker:
-            blocker.lock_row("rowlock_job", id=hold.id)
+            blocker.lock_row("rowlock_job", id=lease.id)
             with pytest.raises(sa.exc.DBAPIError) as failure:
-                act(jobs, hold)
+                act(jobs, lease)
             assert jobs.db.dialect.errors.is_lock_timeout(failure.value)
             assert not jobs.db.dialect.errors.is_conflict(failure.value)
-        assert act(jobs, hold)  # the connection is as good as before
+        assert act(jobs, lease)  # the connection is as good as before
 
 
 # --- many at once -----------------------------------------------------------------------------------------------------
@@ -252,50 +252,50 @@ def test_concurrent_rescuers_rescue_a_job_once(jobs: JobTable) -> None:
     for db in rescuers:
         db.run(rescue)  # connected
     for _ in range(15):
-        [hold] = jobs.running(lease=timedelta(seconds=-1))
+        [lease] = jobs.running(lease=timedelta(seconds=-1))
 
         def run(db: Store) -> list[Any]:
             return db.run(rescue) + db.run(claim, jobs.scope(), 1)
 
         moved = [record for part in in_threads(*(lambda db=db: run(db) for db in rescuers)) for record in part]
         kinds = Counter((type(record).__name__, record.id) for record in moved)
-        assert kinds.pop(("MovedJob", hold.id)) == 1
+        assert kinds.pop(("MovedJob", lease.id)) == 1
         assert sum(kinds.values()) <= 1
-        row = jobs.row(hold.id)
+        row = jobs.row(lease.id)
         assert (row.state, row.attempt) in {("pending", 1), ("running", 2)}
-        jobs.change(hold.id, state="succeeded")
+        jobs.change(lease.id, state="succeeded")
 
 
 def test_holder_and_rescuer_at_the_same_instant_never_both_win(jobs: JobTable) -> None:
     # contract: L1
     others = jobs.another()
     for n in range(12):
-        [hold] = jobs.running(lease=timedelta(milliseconds=30))
-        wait_until(lambda hold=hold: jobs.now() >= jobs.row(hold.id).lease_expires_at - timedelta(milliseconds=5))
+        [lease] = jobs.running(lease=timedelta(milliseconds=30))
+        wait_until(lambda lease=lease: jobs.now() >= jobs.row(lease.id).lease_expires_at - timedelta(milliseconds=5))
         done, rescued = in_threads(
-            lambda hold=hold, n=n: settling(jobs, hold) if n % 2 else renewing(jobs, hold),
+            lambda lease=lease, n=n: settling(jobs, lease) if n % 2 else renewing(jobs, lease),
             lambda: others.run(rescue),
         )
-        row = jobs.row(hold.id)
+        row = jobs.row(lease.id)
         if rescued:
             assert not done
             assert (row.state, row.token) == ("pending", None)
         if done:
             assert row.state == ("succeeded" if n % 2 else "running")
-        jobs.change(hold.id, state="succeeded", token=None)
+        jobs.change(lease.id, state="succeeded", token=None)
 
 
 def test_renewals_settlements_and_claims_cross_without_a_deadlock(jobs: JobTable) -> None:
     # contract: L6
-    holds = jobs.running(60, token="same")
+    leases = jobs.running(60, token="same")
     jobs.add(60)
     stores = [jobs.another() for _ in range(4)]
 
     def renew_all(db: Store, order: int) -> int:
-        return sum(len(db.run(renew, holds[::order]).lost) for _ in range(10))
+        return sum(len(db.run(renew, leases[::order]).lost) for _ in range(10))
 
     def settle_all(db: Store) -> list[SettleResult]:
-        return db.run(settle, [Settlement(h.id, h.token, State.SUCCEEDED, "succeeded") for h in holds[30:][::-1]])
+        return db.run(settle, [Settlement(h.id, h.token, State.SUCCEEDED, "succeeded") for h in leases[30:][::-1]])
 
     lost, lost_too, verdicts, claimed = in_threads(
         lambda: renew_all(stores[0], 1),
@@ -307,4 +307,4 @@ def test_renewals_settlements_and_claims_cross_without_a_deadlock(jobs: JobTable
     assert lost <= 300
     assert lost_too <= 300
     assert len(claimed) == len(set(claimed))
-    assert {row.state for row in jobs.rows([hold.id for hold in holds[:30]])} == {"running"}
+    assert {row.state for row in jobs.rows([lease.id for lease in leases[:30]])} == {"running"}

@@ -154,13 +154,13 @@ def test_a_replay_that_loses_its_key_between_check_and_write(
 
 
 def test_a_late_settlement_changes_no_replayed_record(app: App, table: JobTable) -> None:  # contract: O2, L1
-    [hold] = table.running()
-    table.change(hold.id, state="dead", lease_expires_at=None, finished_at=table.now())
-    app.jobs.replay(hold.id)
-    before = table.row(hold.id)
-    late = [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded")]
+    [lease] = table.running()
+    table.change(lease.id, state="dead", lease_expires_at=None, finished_at=table.now())
+    app.jobs.replay(lease.id)
+    before = table.row(lease.id)
+    late = [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded")]
     assert table.db.run(settle.settle, late) == [SettleResult.LOST]
-    assert table.row(hold.id) == before
+    assert table.row(lease.id) == before
 
 
 def test_no_claim_that_begins_after_a_pause_takes_anything(app: App, table: JobTable) -> None:  # contract: O5

@@ -241,7 +241,7 @@ class Hand:
         )
         self.leased = queue.form == "lease" or not self.db.holds_by_session
         self.form: Any
-        self._held: Any = None
+        self._lock_session: Any = None
         self._tokens: set[str] = set()
         """The tokens of the rows that it holds."""
         if self.leased:
@@ -253,7 +253,7 @@ class Hand:
         else:
             self.form = (RowLockedRows if queue.form == "row lock" else AdvisoryLockedRows)(table_queue)
             self._handler_pool = HandlerPool(self.db, 1)
-            self._held = open_lock_session(self._handler_pool, self.form)
+            self._lock_session = open_lock_session(self._handler_pool, self.form)
 
     def __enter__(self) -> Self:
         return self
@@ -269,11 +269,11 @@ class Hand:
 
     def vanish(self) -> None:
         """Drop all sessions, as a killed process would."""
-        if self._held is not None:
-            self._held.sync.invalidate()
-            self._held.close()
+        if self._lock_session is not None:
+            self._lock_session.sync.invalidate()
+            self._lock_session.close()
             self._handler_pool.close()
-            self._held = None
+            self._lock_session = None
 
     def look(self) -> bool:
         """Whether something is due."""
@@ -281,18 +281,20 @@ class Hand:
 
     def take(self, limit: int = 1, past: Skip | None = None) -> list[Claimed]:
         past = past or self.table_queue.to_skip(self._tokens)
-        take = self._held.take if self._held else lambda *args: self.db.run(_call, self.form.claim, *args)
+        take = (
+            self._lock_session.take if self._lock_session else lambda *args: self.db.run(_call, self.form.claim, *args)
+        )
         records = take(limit, past)
         self._tokens |= {record.token for record in records}
         return records
 
     def connection(self) -> AbstractContextManager[sa.Connection]:
         """Return a connection for `take_on`. In the lock forms, it is the one that holds the rows."""
-        return nullcontext(self._held.sync) if self._held else self.db.engine().connect()
+        return nullcontext(self._lock_session.sync) if self._lock_session else self.db.engine().connect()
 
     def take_on(self, conn: sa.Connection, limit: int) -> list[Claimed]:
         """Claim on a connection that the test watches."""
-        if self._held:
+        if self._lock_session:
             return self.take(limit)
         return self.form.claim(conn, self.db, limit, self.table_queue.to_skip(self._tokens))
 
@@ -301,8 +303,8 @@ class Hand:
         each = ends if len(ends) > 1 else (ends or (Returned(None),)) * len(records)
         settlements = [self.said(record, end) for record, end in zip(records, each, strict=True)]
         self._tokens -= {record.token for record in records}
-        if self._held is not None:
-            return self._held.finish_with(settlements)
+        if self._lock_session is not None:
+            return self._lock_session.finish_with(settlements)
         return self.db.run(_call, self.form.settle, settlements)
 
     def renew(self, records: Sequence[Claimed]) -> set[Any]:
@@ -325,8 +327,8 @@ class Hand:
         )
 
     def set_aside(self, limit: int = 200) -> list[MovedJob]:
-        if self._held is not None:
-            return self._held.fail_exhausted(limit)
+        if self._lock_session is not None:
+            return self._lock_session.fail_exhausted(limit)
         return self.db.run(_call, self.form.fail_exhausted, limit)
 
 

@@ -410,13 +410,13 @@ def queue_tables(s: Scene) -> None:
             else:
                 records = hand.take(3)  # a session commits each row's claim by itself
                 if form == "advisory":
-                    s.write(hand._held.count_start, records[0].id)
+                    s.write(hand._lock_session.count_start, records[0].id)
             assert len(records) == 3, form
             if form == "lease":
                 s.write(hand.renew, records)
             if not hand.leased:
-                hand._held.source = "mail"
-                hand._held._is_gone = lambda _: True  # or it would go on to settle the rows one by one
+                hand._lock_session.source = "mail"
+                hand._lock_session._is_gone = lambda _: True  # or it would go on to settle the rows one by one
                 s.write(s.store.run, start_log.record_starts, "mail", [each.id for each in records])
             s.write(_in_session, hand, hand.end, records, Returned(None), Returned(Retry(60)), Returned(Dead("no")))
             mail.add("exhausted", id=9, attempt=4)
@@ -430,5 +430,5 @@ def _in_session(hand: Hand, write: Callable[..., object], *args: Any) -> None:
         write(*args)
     except Fault:
         if not hand.leased:
-            hand._held.undo()  # a worker would close the session
+            hand._lock_session.undo()  # a worker would close the session
         raise

@@ -35,10 +35,10 @@ def show(inputs: Sequence[Path], output: Path | None) -> int:
         os.environ["ROWLOCK_DEMO_HOME"] = str(home)
         from rowlock.demo.play import Play
 
-        held = Play(home, screen).run(read)
+        passed = Play(home, screen).run(read)
     if output is not None:
         screen.text(f"\nThe pages: {home / 'pages' / 'index.html'}\nThe tables: {home / 'newsroom.db'}")
-    return 0 if held else 1
+    return 0 if passed else 1
 
 
 def show_dashboard(output: Path | None) -> None:

@@ -61,7 +61,7 @@ class Play:
             )
             for proof in found:
                 self.screen.proof(*proof)
-            return code == 0 and all(proof.held for proof in found)
+            return code == 0 and all(proof.passed for proof in found)
         finally:
             for worker in self.workers:
                 worker.reap()

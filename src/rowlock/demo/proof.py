@@ -14,7 +14,7 @@ from rowlock.demo import page
 class Proof(NamedTuple):
     """One final check: whether it passed, its description, and what was found."""
 
-    held: bool
+    passed: bool
     claim: str
     shown: str
 
@@ -90,17 +90,17 @@ def _failure_was_retried(connection: sa.Connection) -> Proof:
         FROM rowlock_job j JOIN failure f ON f.record = j.id GROUP BY j.id, j.state, j.attempt
     """
     rows = _query(connection, sql)
-    held = [(row.state, row.failed, row.attempt > row.last) for row in rows] == [("succeeded", 2, True)]
+    passed = [(row.state, row.failed, row.attempt > row.last) for row in rows] == [("succeeded", 2, True)]
     shown = ", ".join(f"job {row.id}: {row.failed} attempts failed, {row.attempt} published" for row in rows)
-    return Proof(held, "a source that failed twice was retried", shown)
+    return Proof(passed, "a source that failed twice was retried", shown)
 
 
 def _damaged_job_is_blocked(connection: sa.Connection, garbled: int) -> Proof:
     """Check that only the garbled job is blocked, and that it has spent no attempt."""
     rows = _query(connection, "SELECT id, error_category, attempt FROM rowlock_job WHERE state = 'blocked'")
-    held = [tuple(row) for row in rows] == [(garbled, "corrupt_payload", 0)]
+    passed = [tuple(row) for row in rows] == [(garbled, "corrupt_payload", 0)]
     shown = ", ".join(f"job {row.id}: {row.error_category}, {row.attempt} attempts spent" for row in rows)
-    return Proof(held, "a damaged payload was set aside", shown or "no job is blocked")
+    return Proof(passed, "a damaged payload was set aside", shown or "no job is blocked")
 
 
 def _survivor_took_over(connection: sa.Connection, facts: Facts) -> Proof:
@@ -119,9 +119,11 @@ def _survivor_took_over(connection: sa.Connection, facts: Facts) -> Proof:
 def _saved_steps_ran_once(connection: sa.Connection) -> Proof:
     """Check that the two saved steps have started once, and only the interrupted one again."""
     *saved, last = _query(connection, "SELECT name, count(*) AS starts FROM stage GROUP BY name ORDER BY min(id)")
-    held = [row.starts for row in saved] == [1, 1] and last.starts > 1
+    passed = [row.starts for row in saved] == [1, 1] and last.starts > 1
     shown = ", ".join(f"{row.name}: {row.starts}" for row in saved)
-    return Proof(held, "saved steps didn't run again", f"starts of {shown}; of the unsaved {last.name}: {last.starts}")
+    return Proof(
+        passed, "saved steps didn't run again", f"starts of {shown}; of the unsaved {last.name}: {last.starts}"
+    )
 
 
 def _rollback_left_nothing(connection: sa.Connection) -> Proof:
@@ -138,8 +140,8 @@ def _rollback_left_nothing(connection: sa.Connection) -> Proof:
 def _front_page_is_written(connection: sa.Connection, pages: Path) -> Proof:
     sql = "SELECT id, state, attempt FROM rowlock_job WHERE job = 'news.front_page' AND state = 'succeeded'"
     rows = _query(connection, sql)
-    held = len(rows) == 1 and _wrote(pages / "index.html", rows[0].id, rows[0].attempt)
-    return Proof(held, "the front page is written", ", ".join(f"job {row.id}: {row.state}" for row in rows))
+    passed = len(rows) == 1 and _wrote(pages / "index.html", rows[0].id, rows[0].attempt)
+    return Proof(passed, "the front page is written", ", ".join(f"job {row.id}: {row.state}" for row in rows))
 
 
 def _nothing_is_left(connection: sa.Connection) -> Proof:
@@ -147,8 +149,8 @@ def _nothing_is_left(connection: sa.Connection) -> Proof:
     rows = _query(
         connection, "SELECT state, count(*) AS records FROM rowlock_job GROUP BY state ORDER BY count(*) DESC"
     )
-    held = {row.state for row in rows} == {"succeeded", "blocked"}
-    return Proof(held, "nothing is left undone", ", ".join(f"{row.records} {row.state}" for row in rows))
+    passed = {row.state for row in rows} == {"succeeded", "blocked"}
+    return Proof(passed, "nothing is left undone", ", ".join(f"{row.records} {row.state}" for row in rows))
 
 
 def _wrote(path: Path, record: int, attempt: int) -> bool:

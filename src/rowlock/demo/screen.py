@@ -32,9 +32,9 @@ class Screen:
         """Print what has just happened."""
         self._console.print(f"[dim]{self.seconds:5.1f} s[/dim]  [{style}]{escape(text)}[/{style}]")
 
-    def proof(self, held: bool, claim: str, shown: str) -> None:
+    def proof(self, passed: bool, claim: str, shown: str) -> None:
         """Print the result of a final check."""
-        colour, mark = ("green", "ok    ") if held else ("bold red", "FAILED")
+        colour, mark = ("green", "ok    ") if passed else ("bold red", "FAILED")
         self._console.print(f"  [{colour}]{mark}[/{colour}]  {escape(claim.ljust(40))}  [dim]{escape(shown)}[/dim]")
 
     def text(self, text: str) -> None:

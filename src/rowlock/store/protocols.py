@@ -74,7 +74,7 @@ class LeaseSource(PooledSource, Protocol):
         """Extend one lease, waiting for the row lock if necessary. Return False if the lease is lost."""
         ...
 
-    def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def verify_leases(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids of the (id, token) pairs that have lost their lease."""
         ...
 

@@ -46,7 +46,9 @@ class AppendCalls:
         calls = [(DebouncedCall.of(job, each, enqueued_at=now), results[id(each)]) for job, each in self._last.values()]
         rows = [self._row(call, enqueued) for call, enqueued in calls]
         sql.append(conn, rows)
-        sql.hold_jobs(conn, db, [enqueued.id for request, enqueued in jobs if request.debounce_ms and enqueued.created])
+        sql.put_on_hold(
+            conn, db, [enqueued.id for request, enqueued in jobs if request.debounce_ms and enqueued.created]
+        )
         if not db.dialect.has_server or db.in_transaction(conn):
             self._merge(
                 conn, {job.id: call for call, job in calls if job.state is State.PENDING and not job.created}, now

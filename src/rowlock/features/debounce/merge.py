@@ -133,12 +133,12 @@ class Merge:
         """Merge one key. `job` is the locked row of the active job, if that is pending."""
         applied = burst.last.job_id
         if job is not None:
-            is_held = job.hold in DEBOUNCED
-            if (is_held and applied == job.id) or (applied is None and _can_take(job, burst.call)):
+            is_on_hold = job.hold in DEBOUNCED
+            if (is_on_hold and applied == job.id) or (applied is None and _can_take(job, burst.call)):
                 self._apply(burst, job)
                 return
             # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies.
-            if is_held:
+            if is_on_hold:
                 transitions.RELEASE.apply(self._conn, self._db, [job.id])
         if applied is not None:  # that job has ended, or an operator has made it due
             self._discard(burst.rows)

@@ -168,7 +168,7 @@ def delete_rows(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
-def hold_jobs(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
+def put_on_hold(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Hide jobs from claims. This transaction must have inserted them."""
     # Under REPEATABLE READ, MySQL may lock gaps and other rows for a list of ids.
     for part in batched(sorted(ids), 1 if db.dialect.enqueue.checks_keys_on_own_connection else PAGE):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, declared_lease, is_held
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, declared_lease, uses_locks
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.connections.database import Database
@@ -22,7 +22,7 @@ TRY_S = 30.0
 
 async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequence[Subscription[Any]]) -> None:
     """Raise `StartRefused` if a pooler or a cluster makes a subscription's locks ineffective or unsafe."""
-    locked = [each.name for each in subscriptions if is_held(each.table.claim)]
+    locked = [each.name for each in subscriptions if uses_locks(each.table.claim)]
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
     if db.pooler and keyed and await with_timeout(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
         raise StartRefused(

@@ -11,7 +11,7 @@ from typing_extensions import override
 from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, is_held
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, uses_locks
 from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription, startup_warnings
 from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.features.queue_tables.sql import local_defaults, startup_check
@@ -55,7 +55,7 @@ class TableConsumer(Consumer):
         return {
             f"subscription {each.name!r}": slots_of_subscription(self._app.settings, each)
             for each in self._subscriptions
-            if each.transactional or (self._db.holds_by_session and is_held(each.table.claim))
+            if each.transactional or (self._db.holds_by_session and uses_locks(each.table.claim))
         }
 
     @property

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.features.retention.sql import delete_held, hold, key_of, rows_of
+from rowlock.features.retention.sql import delete_locked, key_of, lock_rows, rows_of
 from rowlock.features.retention.sweep_lease import LEASE, SweepLease, renew
 from rowlock.features.retention.tables import ArchiveTarget, SweptTable
 from rowlock.store.connections.database import Database
@@ -45,8 +45,8 @@ def move(
     """Move those rows that are still due. `elsewhere` is the archive's database, or None if it is the same one."""
     with db.transaction(conn):
         renew(conn, db, lease)
-        held = hold(conn, db, subject, branch, keys)
-        rows = rows_of(conn, db, subject, branch, held) if held else []
+        locked = lock_rows(conn, db, subject, branch, keys)
+        rows = rows_of(conn, db, subject, branch, locked) if locked else []
         if not rows:
             return Moved(0, 0)
         if elsewhere and (limit := db.dialect.connector.limit_silence(int(LEASE.total_seconds()), local=True)):
@@ -61,7 +61,7 @@ def move(
             if elsewhere and (restore := db.dialect.connector.restore_limits):
                 conn.exec_driver_sql(restore)
         gone = [key for key in (key_of(subject, row) for row in rows) if key not in taken]
-        return Moved(delete_held(conn, db, subject, gone) if gone else 0, len(taken))
+        return Moved(delete_locked(conn, db, subject, gone) if gone else 0, len(taken))
 
 
 def copy(conn: Connection, db: Database, subject: SweptTable, rows: Sequence[Any]) -> set[Key]:

@@ -97,19 +97,21 @@ def remove(
     """
     with db.transaction(conn):
         renew(conn, db, lease)
-        held = hold(conn, db, subject, branch, keys)
-        if not held:
+        locked = lock_rows(conn, db, subject, branch, keys)
+        if not locked:
             return 0
         due = _due(db, subject, branch, database_now(conn, db))
         if subject.table is schema.job:  # a job that was replayed after it was found must keep its steps
-            held = [tuple(row) for row in conn.execute(sa.select(*subject.keys).where(*subject.these(db, held, due)))]
-            if not held:
+            locked = [
+                tuple(row) for row in conn.execute(sa.select(*subject.keys).where(*subject.these(db, locked, due)))
+            ]
+            if not locked:
                 return 0
-        ids = [key[0] for key in held]
+        ids = [key[0] for key in locked]
         if subject.table is schema.job:
             for feature in db.features:
                 feature.before_delete(conn, db, ids)
-        gone = conn.execute(sa.delete(subject.table).where(*subject.these(db, held, due))).rowcount
+        gone = conn.execute(sa.delete(subject.table).where(*subject.these(db, locked, due))).rowcount
         if gone and subject.table is schema.job:
             failed_attempts.delete_of(conn, db, ids)
         for feature in db.features:
@@ -118,7 +120,7 @@ def remove(
         return gone
 
 
-def hold(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
+def lock_rows(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
     """Lock the rows that still match the policy's filters, skipping locked rows. Return their keys."""
     if not db.dialect.has_server:  # the transaction already holds SQLite's write lock
         return list(keys)
@@ -127,7 +129,7 @@ def hold(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, key
     return [tuple(row) for row in conn.execute(statement)]
 
 
-def delete_held(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> int:
+def delete_locked(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> int:
     """Delete rows that this transaction has locked and checked."""
     return conn.execute(sa.delete(subject.table).where(subject.in_keys(db, keys))).rowcount
 

@@ -1,4 +1,4 @@
-"""The steps that wait. A job that waits is snoozed until the wait's deadline, or held for its children."""
+"""The steps that wait. A job that waits is snoozed until the wait's deadline, or put on hold for its children."""
 
 from __future__ import annotations
 

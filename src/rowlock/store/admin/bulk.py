@@ -25,7 +25,7 @@ from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.hidden import existing, hidden_jobs, outdated
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
-from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, held_outside
+from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, holders_outside
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import DbCall, On, Operation, atomically
 from rowlock.store.dialects.base import fetch
@@ -115,7 +115,7 @@ class Change(ABC):
         return [ChosenJob(row.id, self.names(row), row.key, transition) for row, transition in pairs if transition]
 
     @abstractmethod
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
         """Change jobs that this transaction has locked. This method is called again if the transaction is retried."""
 
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
@@ -257,14 +257,14 @@ def _batch(
     change: Change, filter: Filter, planned_keys: Holders, entry: int | None, audit: AuditContext, *, dry_run: bool
 ) -> Operation[_Written]:
     ids = filter.ids or ()
-    held = dict(planned_keys)
+    holders = dict(planned_keys)
     unseen: list[int] = []
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
         rows: list[ChosenJob] = yield DbCall(lambda conn: _rows(conn, change, ids, lock=False))
-        held |= yield from held_outside(change.db, rows)
+        holders |= yield from holders_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield DbCall(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
-    write = partial(_write, change=change, filter=filter, held=held, entry=entry, audit=audit, dry_run=dry_run)
+    write = partial(_write, change=change, filter=filter, holders=holders, entry=entry, audit=audit, dry_run=dry_run)
     written: _Written = (yield DbCall(write)) if dry_run else (yield from atomically(change.db, write))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
         yield DbCall(lambda conn: forget(conn, change.db, late))
@@ -275,7 +275,7 @@ def _write(
     conn: Connection,
     change: Change,
     filter: Filter,
-    held: Holders,
+    holders: Holders,
     entry: int | None,
     audit: AuditContext,
     *,
@@ -285,7 +285,7 @@ def _write(
     if not dry_run:
         matches = still_matching(conn, change.db, filter, [row.id for row in rows], are_locked=True)
         rows = [row for row in rows if row.id in matches]
-    batch = change.apply(conn, rows, held, dry_run=dry_run)
+    batch = change.apply(conn, rows, holders, dry_run=dry_run)
     if batch.ids and not dry_run:
         entry = note_more(conn, change.db, change.action, audit.forced(change.force), entry, len(batch.ids))
     return _Written(batch, entry, change.unknown(conn, batch.ids) if batch.ids else 0)

@@ -97,8 +97,8 @@ class Replay(RunAgain):
         return refused
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        made = Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
+        made = Requeue(self.db, holders, dry_run=dry_run).run(conn, rows)
         if made.ids and not dry_run:
             for feature in self.db.features:
                 if self.force and self._restart:
@@ -125,7 +125,7 @@ class Purge(Change):
         return {} if self.force else needed(conn, self.db, ids)
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
         ids = [row.id for row in rows]
         if ids and not dry_run:
             dialect = self.db.dialect

@@ -62,8 +62,8 @@ class Rerun(RunAgain):
         return sagas.continued(conn, self.db, ids)
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        planned = Requeue(self.db, held, dry_run=True).run(conn, rows)
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
+        planned = Requeue(self.db, holders, dry_run=True).run(conn, rows)
         if dry_run or not planned.ids:
             return planned
         copies: dict[int, int] = {}

@@ -44,7 +44,7 @@ class RunNow(Change):
         return super().why_not(row)
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
         ids = [row.id for row in rows]
         if ids and not dry_run:
             RUN_NOW.apply(conn, self.db, ids, run_at=self._now)

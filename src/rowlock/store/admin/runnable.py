@@ -70,8 +70,8 @@ class ReplayRunnable(Change):
         return self._versions[JobVersion(row.job, row.fingerprint)].names
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, held, dry_run=dry_run).run(conn, rows)
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
+        return Requeue(self.db, holders, dry_run=dry_run).run(conn, rows)
 
 
 def why_not(versions: KnownVersions, row: Any, category: str | None, timeout_ms: int) -> str | None:

@@ -62,7 +62,7 @@ class Update(Change):
     priority: int | None = None
 
     @override
-    def apply(self, conn: Connection, rows: Sequence[ChosenJob], held: Holders, *, dry_run: bool) -> Requeued:
+    def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:
         ids = [row.id for row in rows]
         if ids:
             now = database_now(conn, self.db)

@@ -13,7 +13,7 @@ from rowlock.store.driver_errors import is_outage
 from rowlock.store.jobs import limited
 from rowlock.store.jobs.bookmarks import Bookmarks
 from rowlock.store.jobs.claim import claim, held_by_worker, peek, settle_and_claim
-from rowlock.store.jobs.renew import renew, renew_one, renew_quickly, verify_holds
+from rowlock.store.jobs.renew import renew, renew_one, renew_quickly, verify_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.probes import Probe
 from rowlock.store.protocols import Skip
@@ -35,7 +35,7 @@ class JobLeases:
     renew = staticmethod(renew)
     renew_quickly = staticmethod(renew_quickly)
     renew_one = staticmethod(renew_one)
-    verify_holds = staticmethod(verify_holds)
+    verify_leases = staticmethod(verify_leases)
 
     def __init__(self, scope: ClaimScope) -> None:
         self.scope = scope

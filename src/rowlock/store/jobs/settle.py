@@ -298,7 +298,7 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
     if kind.state is not State.PENDING:
         parts.append("finished_at = {now}")
     elif kind.hold:
-        parts.append(transitions.held_for(kind.hold))
+        parts.append(transitions.on_hold_for(kind.hold))
     elif kind.at:
         parts.append("run_at = CASE WHEN {at} > {now} THEN {at} ELSE {now} END")
     elif kind.delay:

@@ -62,7 +62,7 @@ class HeartbeatWriter(Service):
 
     async def work(self) -> float:
         """Write the heartbeat, and expire the leases of dead workers on this machine."""
-        liveness.hold()
+        liveness.lock_own_file()
         try:
             if self._has_tried:  # the start has just checked the version, and claims are waiting
                 await self._check_version()

@@ -25,7 +25,7 @@ _LOCKED = b"locked"
 """The lock file's content, written once the lock is held. An empty file doesn't prove that its process died."""
 
 
-def hold() -> None:
+def lock_own_file() -> None:
     """Lock this process's file, or touch it so that temp cleaners keep it. On failure, lease expiry still works."""
     with suppress(OSError):
         path = _path(this_process.name())

@@ -80,12 +80,12 @@ class SessionMonitor(Service):
         sessions: dict[Any, tuple[Monitored, Session]] = {}
         for table in self._tables:
             for session in tuple(table.connections.in_use):
-                if session.held.session_id is None:
+                if session.lock_session.session_id is None:
                     continue  # the session is closing
-                if session.held.is_cut:
+                if session.lock_session.is_cut:
                     _mark_lost(table, session)
                 else:
-                    sessions[session.held.session_id] = table, session
+                    sessions[session.lock_session.session_id] = table, session
         return sessions
 
     async def close(self) -> None:

@@ -89,9 +89,9 @@ class LockClaimer:
     async def fail_exhausted(self, limit: int) -> list[MovedJob]:
         """Lock at most `limit` rows without attempts left, and move them to the dead letter."""
         session = await self._connections.take()
-        held = session.held
+        lock_session = session.lock_session
         try:
-            found = await self._connections.run(session, lambda: held.fail_exhausted(limit))
+            found = await self._connections.run(session, lambda: lock_session.fail_exhausted(limit))
         except BaseException:
             self._connections.drop_later(session)
             raise

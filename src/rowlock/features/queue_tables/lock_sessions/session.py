@@ -30,8 +30,8 @@ T = TypeVar("T")
 class Session:
     """One use of a connection, from a claim until all claimed rows are settled."""
 
-    def __init__(self, threads: Threads, held: LockSession) -> None:
-        self.held = held
+    def __init__(self, threads: Threads, lock_session: LockSession) -> None:
+        self.lock_session = lock_session
         self._threads = threads
         self.records: Sequence[Claimed] = ()
         self.open: set[str] = set()
@@ -51,33 +51,33 @@ class Session:
 
     def renew(self) -> Session:
         """Return a new `Session` on the same connection."""
-        self.held.source = None
-        return Session(self._threads, self.held)
+        self.lock_session.source = None
+        return Session(self._threads, self.lock_session)
 
     async def run(self, function: Callable[[], T]) -> T:
         """Run a function that uses the connection: on the event loop if the connection is async, else on a thread."""
-        conn = self.held.aconnection
+        conn = self.lock_session.aconnection
         if conn is None:
             return await ThreadCall(self._threads, lambda: self._on_thread(function))
-        with self.held.using():
+        with self.lock_session.using():
             return await cancellable(conn.run_sync(lambda _: function()))
 
     def _on_thread(self, function: Callable[[], T]) -> T:
-        with _closing(self.held), self.held.using():
+        with _closing(self.lock_session), self.lock_session.using():
             return function()
 
     async def drop(self) -> None:
         """Close the connection, which releases its locks. A handler that still uses it gets an error."""
-        if self.held.give_up():
-            await _discard(self.held)
+        if self.lock_session.give_up():
+            await _discard(self.lock_session)
 
     async def close(self) -> None:
         """Return the connection to the pool. The connection must hold no locks."""
-        held = self.held
-        if held.aconnection is not None:
-            await close_briefly(held.aconnection.close())
-        elif not await close_briefly(ThreadCall(self._threads, held.sync.close)):
-            held.cut_off()
+        lock_session = self.lock_session
+        if lock_session.aconnection is not None:
+            await close_briefly(lock_session.aconnection.close())
+        elif not await close_briefly(ThreadCall(self._threads, lock_session.sync.close)):
+            lock_session.cut_off()
 
 
 async def opened(
@@ -87,61 +87,63 @@ async def opened(
     if is_async:
         return Session(threads, await aopen_lock_session(handler_pool, form, timeout_s))
     async with handler_pool.db.within(timeout_s):
-        held = await ThreadCall(threads, lambda: open_lock_session(handler_pool, form), unwanted=_discard_sync)
-    return Session(threads, held)
+        lock_session = await ThreadCall(threads, lambda: open_lock_session(handler_pool, form), unwanted=_discard_sync)
+    return Session(threads, lock_session)
 
 
 @contextmanager
-def working(held: LockSession) -> Generator[LockSession]:
+def working(lock_session: LockSession) -> Generator[LockSession]:
     """Begin a sync handler's transaction, on its thread and on the connection that holds its record."""
-    with _closing(held), held.using(), held.working():
-        yield held
+    with _closing(lock_session), lock_session.using(), lock_session.working():
+        yield lock_session
 
 
 @asynccontextmanager
-async def aworking(held: LockSession, handler_pool: HandlerPool, timeout_s: float) -> AsyncGenerator[LockSession]:
+async def aworking(
+    lock_session: LockSession, handler_pool: HandlerPool, timeout_s: float
+) -> AsyncGenerator[LockSession]:
     """Begin an async handler's transaction on the connection that holds its record."""
-    conn = held.aconnection
+    conn = lock_session.aconnection
     assert conn is not None
-    context = held.working()
+    context = lock_session.working()
     try:
-        with held.using():
+        with lock_session.using():
             async with handler_pool.db.within(timeout_s):
                 await cancellable(conn.run_sync(lambda _: context.__enter__()))
             try:
-                yield held
+                yield lock_session
             finally:
                 try:
                     async with handler_pool.db.within(timeout_s):
                         await cancellable(conn.run_sync(lambda _: context.__exit__(None, None, None)))
                 except TimeoutError:  # keep the handler's outcome, and discard the connection
-                    held.broken = True
+                    lock_session.broken = True
     finally:
-        if held.must_close:
-            await _discard(held)
+        if lock_session.must_close:
+            await _discard(lock_session)
 
 
 @contextmanager
-def _closing(held: LockSession) -> Generator[None]:
+def _closing(lock_session: LockSession) -> Generator[None]:
     """Close the connection after the block, if another thread marked it as unusable in the meantime."""
     try:
         yield
     finally:
-        if held.must_close:
-            _discard_sync(held)
+        if lock_session.must_close:
+            _discard_sync(lock_session)
 
 
-async def _discard(held: LockSession) -> None:
-    held.forget()
-    if held.aconnection is None:
-        _discard_sync(held)
+async def _discard(lock_session: LockSession) -> None:
+    lock_session.forget()
+    if lock_session.aconnection is None:
+        _discard_sync(lock_session)
         return
     with suppress(SQLAlchemyError):  # the connection is already closed
-        await engines.drop(held.aconnection)
-    await held.aconnection.close()
+        await engines.drop(lock_session.aconnection)
+    await lock_session.aconnection.close()
 
 
-def _discard_sync(held: LockSession) -> None:
+def _discard_sync(lock_session: LockSession) -> None:
     with suppress(SQLAlchemyError):
-        held.sync.invalidate()
-    held.sync.close()
+        lock_session.sync.invalidate()
+    lock_session.sync.close()

@@ -50,18 +50,18 @@ class Suspects:
 
         A start is counted only when it is certain. Otherwise a crash would count against a row that never ran.
         """
-        held = session.held
+        lock_session = session.lock_session
         connections = self._connections
         singly = False
         while True:
-            held.source = None
+            lock_session.source = None
             skip = replace(self._skip(), suspects=SuspectPolicy.ONE)
             size = 1 if singly else (self._slots.batch_size or 1)
-            records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
+            records = await connections.run(session, lambda skip=skip, size=size: lock_session.take(size, skip))
             if not records or not self._enabled:
                 return records
             first = records[0]
-            crashes = 0 if held.form.counted else await self._most_crashes(records)
+            crashes = 0 if lock_session.form.counted else await self._most_crashes(records)
             level = first.suspect or suspicion(crashes, last_attempt=crashes + 1 >= first.max_attempts)
             if not level:
                 await self._log_starts(session, records)
@@ -75,11 +75,11 @@ class Suspects:
             if not singly and not used_up and await self._admit(session, first.id, level):
                 await self._log_starts(session, records)
                 return [first._replace(suspect=level)]
-            await connections.run(session, held.undo)
+            await connections.run(session, lock_session.undo)
             if used_up:  # give other workers time to report an outage as the cause
                 await asyncio.sleep(outage_grace_s)
             elif not singly:
-                held.form.refuse(first.id, SKIP_SUSPECT_S)
+                lock_session.form.refuse(first.id, SKIP_SUSPECT_S)
 
     async def _most_crashes(self, records: Sequence[Claimed]) -> int:
         """Return the highest number of unfinished starts among row-locked records."""
@@ -92,10 +92,10 @@ class Suspects:
     async def _admit(self, session: Session, id_: Any, level: int) -> bool:
         """Reserve a place for a suspect. Return False if it can't start now."""
         isolation = self._slots.resources.isolation
-        held = session.held
+        lock_session = session.lock_session
         session.reserved = await isolation.wait_and_reserve()
         if level <= session.reserved.max_suspicion and (
-            not held.form.counted or await self._connections.run(session, lambda: held.count_start(id_))
+            not lock_session.form.counted or await self._connections.run(session, lambda: lock_session.count_start(id_))
         ):
             return True
         isolation.assign(session.reserved, (), ())
@@ -104,8 +104,8 @@ class Suspects:
 
     async def _log_starts(self, session: Session, records: Sequence[Claimed]) -> None:
         source = self._slots.queue
-        session.held.source = source
-        if not session.held.form.counted:  # with advisory locks, the row's `attempt` counts its starts
+        session.lock_session.source = source
+        if not session.lock_session.form.counted:  # with advisory locks, the row's `attempt` counts its starts
             await self._health.query(
                 self._slots.db.arun(start_log.record_starts, source, [each.id for each in records])
             )
@@ -118,7 +118,7 @@ class Suspects:
             )
             for each in records
         ]
-        session.held.source = self._slots.queue
+        session.lock_session.source = self._slots.queue
         await self._connections.finish(session, dead)
         log.warning(
             "queue %r: gave up on %s, because every attempt ended in a crash or a lost connection. Check whether the "
@@ -137,8 +137,8 @@ class Suspects:
 
     def mark_interrupted(self, session: Session) -> None:
         """Record that an outage interrupted the session's rows, so that their starts don't count as crashes."""
-        if session.held.source is not None and not session.held.committed:
-            self._interrupted.update(session.held.records)
+        if session.lock_session.source is not None and not session.lock_session.committed:
+            self._interrupted.update(session.lock_session.records)
             self._connections.spawn(self._undo_interrupted())
 
     async def _undo_interrupted(self) -> None:

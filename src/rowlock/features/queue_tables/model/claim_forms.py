@@ -133,7 +133,7 @@ def _text(value: object) -> str:
             return str(value)
 
 
-def is_held(claim: Form | None) -> bool:
+def uses_locks(claim: Form | None) -> bool:
     """Return whether this claim strategy uses locks rather than leases."""
     return isinstance(claim, RowLock | AdvisoryLock)
 

@@ -240,7 +240,7 @@ class LeasedRows:
         """Extend one lease, waiting for the row lock if necessary. Return False if the lease is lost."""
         return lease.id in self.renew(conn, db, [lease], wait=True).renewed
 
-    def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def verify_leases(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids of the (id, token) pairs that have lost their lease."""
         return {id_ for id_, _ in pairs} - self._valid_leases(conn, db, pairs)
 

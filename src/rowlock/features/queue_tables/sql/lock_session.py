@@ -328,14 +328,14 @@ class LockSession(HandlerTransaction):
 def open_lock_session(pool: HandlerPool, form: LockSource) -> LockSession:
     """Return a session that can hold records, for sync handlers. Call it on a thread that may wait."""
     with translated(pool.db):
-        held = LockSession(pool.db, form, pool.sync_engine().connect())
+        lock_session = LockSession(pool.db, form, pool.sync_engine().connect())
         try:
-            held.load_session_id()
+            lock_session.load_session_id()
         except BaseException:
-            held.abandon()
-            held.close()
+            lock_session.abandon()
+            lock_session.close()
             raise
-    return held
+    return lock_session
 
 
 async def aopen_lock_session(pool: HandlerPool, form: LockSource, timeout_s: float) -> LockSession:
@@ -344,11 +344,11 @@ async def aopen_lock_session(pool: HandlerPool, form: LockSource, timeout_s: flo
         with translated(pool.db):
             conn = await cancellable(pool.async_engine().connect())
             assert conn.sync_connection is not None
-            held = LockSession(pool.db, form, conn.sync_connection, conn)
+            lock_session = LockSession(pool.db, form, conn.sync_connection, conn)
             try:
-                await cancellable(conn.run_sync(lambda _: held.load_session_id()))
+                await cancellable(conn.run_sync(lambda _: lock_session.load_session_id()))
             except BaseException:
                 await engines.drop(conn)
                 await conn.close()
                 raise
-    return held
+    return lock_session

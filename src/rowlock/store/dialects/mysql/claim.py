@@ -127,7 +127,7 @@ class ClaimHooks(Dialect):
         reads = ["BEGIN", sql.last_candidate(now), sql.lock_front(front, now)]
         tokens = {record["id"]: record["token"] for record in also.records} if also else {}
         if tokens:
-            reads.append(sql.hold_with_keys(self.in_ids(list(tokens)), now))
+            reads.append(sql.lock_with_keys(self.in_ids(list(tokens)), now))
         results = run_all(conn, reads, params)
 
         last = results[1].rows
