@@ -16,7 +16,7 @@ from rowlock.features.queue_tables.sql.counts import count_rows, held_groups
 from rowlock.features.schedules.sql import NEXT_AT
 from rowlock.features.steps.positions import count_positions
 from rowlock.store import schema
-from rowlock.store.admin.counts import REST, survey
+from rowlock.store.admin.counts import OTHERS, survey
 from rowlock.store.admin.ordered_backlog import startable_backlog
 from rowlock.store.admin.stalled import due_versions, parked_jobs
 from rowlock.store.jobs import backlog, sagas
@@ -119,7 +119,7 @@ def test_counts_and_failures_begin_with_their_oldest_job(table: JobTable) -> Non
     assert [(each.first, each.last) for each in found.failures] == [(NOON - 3 * HOUR, NOON - HOUR)]
     table.add(queue="mail")
     [rest] = table.db.run(survey, [State.PENDING], keep="neither").counts
-    assert (rest.queue, rest.oldest) == (REST, NOON - 3 * HOUR)
+    assert (rest.queue, rest.oldest) == (OTHERS, NOON - 3 * HOUR)
 
 
 def test_a_sum_of_schemas_has_the_earliest_of_their_times(app: App, table: JobTable) -> None:  # contract: O8

@@ -63,7 +63,7 @@ def make(
     app_factory: Callable[..., App], database: Database, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Make]:
     monkeypatch.setattr("rowlock.worker.database_worker.GROUP_SIZE", 0)  # no first rounds, as in a long list
-    monkeypatch.setattr("rowlock.worker.maintenance.tenant_poller.MIN_REST_S", 1e6)
+    monkeypatch.setattr("rowlock.worker.maintenance.tenant_poller.MIN_HIBERNATION_S", 1e6)
     prefix, created = "" if engine.name == "postgresql" else database.parsed.database, set[str]()
 
     def make(schemas: int, runtime: dict[str, Any] | None = None, **job: Any) -> Program:

@@ -276,7 +276,7 @@ def test_one_listener_wakes_each_schema(make_app: MakeApp, database: Database) -
 @POSTGRESQL
 def test_a_notified_schema_is_not_idle(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupPoller, "work", AsyncMock(return_value=900))  # nothing polls an idle schema
-    monkeypatch.setattr("rowlock.worker.maintenance.tenant_poller.MIN_REST_S", 900)
+    monkeypatch.setattr("rowlock.worker.maintenance.tenant_poller.MIN_HIBERNATION_S", 900)
     app, attempts = make_app(job={"poll_ms": 50}), list[int]()
 
     @app.job(name="flaky", backoff=0.1)

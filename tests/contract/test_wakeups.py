@@ -120,7 +120,7 @@ class Program:
         return take
 
     @asynccontextmanager
-    async def resting_worker(self) -> AsyncIterator[None]:
+    async def idle_worker(self) -> AsyncIterator[None]:
         """A worker that has looked, and wouldn't look again by itself before the test is over."""
         async with self.app.worker():
             [worker] = workers(self.app)
@@ -149,7 +149,7 @@ def listening(engine: sa.Engine) -> list[int]:
 async def test_a_worker_of_this_process_starts_a_job_at_once(program: Callable[..., Program]) -> None:
     # contract: K4
     own = program(notify=False)
-    async with own.resting_worker():
+    async with own.idle_worker():
         await own.note.aenqueue(1)
         await own.until_ran(1)
 
@@ -167,7 +167,7 @@ async def test_a_signal_wakes_a_worker(
         own.ran.append(ctx.wait_signal("go", go, timeout="1h"))
 
     id = waits.enqueue().id
-    async with own.resting_worker():
+    async with own.idle_worker():
         await wait_until_async(lambda: own.app.jobs.list(state="waiting") and listening(engine))
         if how == "sync":
             waits.signal(go, 1, id=id)
@@ -203,7 +203,7 @@ async def test_a_published_row_wakes_its_subscription_in_this_process(
     own = program(notify=False)
     take = own.subscribe()
     NUMBERS.create(engine)
-    async with own.resting_worker():
+    async with own.idle_worker():
         with Session(engine) as session, session.begin():
             take.insert("1", connection=session)
         await own.until_ran(1)
@@ -219,7 +219,7 @@ async def test_a_published_row_wakes_its_subscription_in_another_process(
     here, there = program(), program()
     take, _ = here.subscribe(), there.subscribe()
     NUMBERS.create(engine)
-    async with there.resting_worker():
+    async with there.idle_worker():
         if how == "insert":
             with engine.begin() as conn:
                 take.insert("1", connection=conn)
@@ -236,7 +236,7 @@ async def test_a_notification_takes_no_round_of_the_listener(
     # contract: K4
     monkeypatch.setattr(listener, "IDLE_HEARTBEAT_S", NEVER_MS / 1000)
     here, there = program(), program()
-    async with there.resting_worker():
+    async with there.idle_worker():
         monkeypatch.setattr(listener.Listener, "work", lambda _: asyncio.Event().wait())
         here.note.enqueue(1)
         await there.until_ran(1)
@@ -246,7 +246,7 @@ async def test_a_notification_takes_no_round_of_the_listener(
 async def test_a_worker_of_another_process_starts_a_job_at_once(program: Callable[..., Program]) -> None:
     # contract: K4
     here, there = program(), program()
-    async with there.resting_worker():
+    async with there.idle_worker():
         here.note.enqueue(1)
         await there.until_ran(1)
 
@@ -256,7 +256,7 @@ async def test_a_rolled_back_enqueue_causes_only_brief_polling(
 ) -> None:
     # contract: K4
     own = program(notify=False)
-    async with own.resting_worker():
+    async with own.idle_worker():
         with Session(engine) as session:
             own.note.using(session).enqueue(1)
             session.rollback()
@@ -267,7 +267,7 @@ async def test_a_rolled_back_enqueue_causes_only_brief_polling(
 async def test_a_recently_busy_worker_polls_again_soon(program: Callable[..., Program]) -> None:
     # contract: K4
     here, there = program(notify=False), program(notify=False)
-    async with there.resting_worker():
+    async with there.idle_worker():
         there.note.enqueue(1)
         await there.until_ran(1)
         here.note.enqueue(2)
@@ -280,7 +280,7 @@ async def test_a_worker_listens_and_polls_again_after_a_lost_connection(
 ) -> None:
     # contract: K4
     silent, there = program(notify=False), program()
-    async with there.resting_worker():
+    async with there.idle_worker():
         [session] = listening(engine)
         silent.note.enqueue(1)
         with engine.connect() as conn:
@@ -305,7 +305,7 @@ async def test_the_listener_reports_a_failed_read_and_reconnects(
         raise ValueError("unreadable")
 
     poll = LibpqNotifications.poll
-    async with there.resting_worker():
+    async with there.idle_worker():
         monkeypatch.setattr(LibpqNotifications, "poll", fail_once)
         here.note.enqueue(1)
         await there.until_ran(1)
@@ -318,7 +318,7 @@ async def test_the_listener_reconnects_after_other_connections_time_out(
 ) -> None:
     # contract: K4
     here, there = program(), program()
-    async with there.resting_worker():
+    async with there.idle_worker():
         before = listening(engine)
         there.app.databases["default"].trust.note_read_only()
         here.note.enqueue(1)
@@ -333,7 +333,7 @@ async def test_an_event_loop_without_socket_readers_works(
     # contract: K4
     monkeypatch.setattr(type(asyncio.get_running_loop()), "add_reader", asyncio.AbstractEventLoop.add_reader)
     here, there = program(), program()
-    async with there.resting_worker():
+    async with there.idle_worker():
         here.note.enqueue(1)
         await there.until_ran(1)
         assert there.app.health()["loops"]["listener"]["failures"] == 0
@@ -389,7 +389,7 @@ async def test_a_connection_that_listens_is_replaced_in_time(
 ) -> None:
     # contract: K4
     here, there = program(), program()
-    async with there.resting_worker():
+    async with there.idle_worker():
         before = listening(engine)
         monkeypatch.setattr(listener, "RENEW_S", 0.0)
         here.note.enqueue(1)
@@ -408,7 +408,7 @@ async def test_a_woken_worker_polls_until_the_commit(
         polled.set()
         return seen
 
-    async with own.resting_worker():
+    async with own.idle_worker():
         monkeypatch.setattr(LeaseClaimer, "peek", noted)
         with engine.begin() as conn:
             own.note.using(conn).enqueue(1)
@@ -519,7 +519,7 @@ def test_two_phase_transactions_and_silent_programs_never_notify(
 async def test_the_setting_turns_notifications_off(program: Callable[..., Program], engine: sa.Engine) -> None:
     # contract: K4
     silent = program(notify=False)
-    async with silent.resting_worker():
+    async with silent.idle_worker():
         silent.note.enqueue(1)
         await silent.until_ran(1)
         assert listening(engine) == []

@@ -67,7 +67,7 @@ async def test_no_poll_reads_the_scheduled_jobs(  # contract: S5
     jobs = worker.producers[0]._jobs
     calls["search"] = lambda conn: jobs.find_claimed(conn, live.store, [ClaimTicket()])
     calls["versions"] = live.store.dialect.pending_versions
-    for probe in filter(None, (service.resting_probe() for service in services)):
+    for probe in filter(None, (service.hibernation_probe() for service in services)):
         calls[str(probe.queries)] = lambda conn, probe=probe: seconds_until_work(conn, live.store, [probe])
     with live.store.engine().connect() as conn:
         reads = {name: measure(conn, lambda call=call: call(conn)) for name, call in calls.items()}

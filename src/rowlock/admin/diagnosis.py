@@ -20,7 +20,7 @@ from rowlock.model.settlement import MAX_TIMEOUTS, ErrorCategory, State
 from rowlock.model.validation import pluralize
 from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
-from rowlock.store.admin.counts import MAX_ROWS, REST, survey
+from rowlock.store.admin.counts import MAX_ROWS, OTHERS, survey
 from rowlock.store.admin.failures import FailureSummary, failures
 from rowlock.store.admin.ordered_backlog import first_of_stopped_line, has_ordered_jobs, startable_backlog
 from rowlock.store.admin.stalled import MAX_FOUND, DueVersion, due_versions, held_locks, overruns, parked_jobs
@@ -77,7 +77,7 @@ class Diagnosis:
             summary = f"Vacuum can't remove dead rows because of {self._vacuum_blocker}"
             advice = "Claims slow down until that ends. End the transaction or the standby's query, or free the slot."
             yield Problem(ProblemKind.HELD_VACUUM, summary, advice, needs_attention=False)
-        for queue in (each for each in self.queues if each.name != REST):
+        for queue in (each for each in self.queues if each.name != OTHERS):
             is_explained = any(each.queue == queue.name for each in causes)
             found = [*(() if is_explained else self._waiting(queue)), *(self._table(queue) if queue.table else ())]
             yield from (replace(each, queue=queue.name, table=queue.table) for each in found)
@@ -354,7 +354,7 @@ class Diagnosis:
             for each in groups:
                 by_job.update({each.job: each.count, None: each.count})
             advice = f"Fix the cause. Then `{self._db.program} jobs run-now` skips the rest of the back-off."
-            is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items() if job != REST)
+            is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items() if job != OTHERS)
             yield replace(of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
 
     def _table(self, queue: QueueInfo) -> Iterator[Problem]:
@@ -374,7 +374,7 @@ class Diagnosis:
 
 def is_partial(queues: Sequence[QueueInfo], served: Collection[str]) -> bool:
     """Return whether a cut diagnosis with these queues has skipped a check for any of them."""
-    return any(each.name == REST for each in queues) or len(_busy(queues, served)) > MAX_PROBED
+    return any(each.name == OTHERS for each in queues) or len(_busy(queues, served)) > MAX_PROBED
 
 
 def _busy(queues: Sequence[QueueInfo], served: Collection[str]) -> list[QueueInfo]:
@@ -404,7 +404,7 @@ def of_groups(kind: ProblemKind, groups: Sequence[FailureSummary], advice: str, 
     """Summarize the failure groups of one state, and name the largest."""
     groups = _unresolved(groups) or groups
     count = sum(each.count for each in groups)
-    largest = max(groups, key=lambda each: (each.job != REST, each.count))
+    largest = max(groups, key=lambda each: (each.job != OTHERS, each.count))
     cause = (largest.error_class or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
     if largest.category == ErrorCategory.ATTEMPTS_EXHAUSTED and not largest.error_class:
         cause = "its worker died in the last attempt, or it asked for one more"

@@ -12,7 +12,7 @@ from rowlock.model.durations import humanize
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.validation import pluralize
 from rowlock.store import workers
-from rowlock.store.admin.counts import REST
+from rowlock.store.admin.counts import OTHERS
 from rowlock.store.admin.stalled import Parked
 from rowlock.store.jobs.capacity import LimitValues, read_numbers
 from rowlock.store.sql_context import SqlContext
@@ -42,7 +42,7 @@ def limit_problems(
             state = "is set to 0"
             advice = "Reset it to let these jobs run. The audit log says who set it."
             command = ("limits", "reset", name)
-        elif served and any(queue in served or queue == REST for queue in late_queues):  # else they wait for a worker
+        elif served and any(queue in served or queue == OTHERS for queue in late_queues):  # else they wait for a worker
             state = f"is full ({_allowed(values)})"
             advice = "Raise the limit, or enqueue fewer jobs. More workers won't help."
         else:

@@ -13,7 +13,7 @@ from rowlock.admin.filters import ActionOptions, checked_by, checked_queue
 from rowlock.model.enqueue_options import NOTES_QUEUE
 from rowlock.model.settlement import State
 from rowlock.store.admin import pause
-from rowlock.store.admin.counts import REST, Count, Survey, survey
+from rowlock.store.admin.counts import OTHERS, Count, Survey, survey
 from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation
@@ -147,10 +147,10 @@ def queues_with(db: Database, app: AppView, found: Survey) -> list[QueueInfo]:
     for count in found.counts:
         of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)
     names = (set(found.paused) - consumed) | set(of_queue)
-    paused = {name: at for name, at in found.paused.items() if name != REST}
+    paused = {name: at for name, at in found.paused.items() if name != OTHERS}
     return [
         QueueInfo(name, paused.get(name), slots_of(app, name) if name in served else None, of_queue.get(name, ()))
-        for name in sorted(names if REST in names else names | served)  # a queue that was cut would look empty
+        for name in sorted(names if OTHERS in names else names | served)  # a queue that was cut would look empty
     ]
 
 

@@ -96,8 +96,8 @@ class DatabaseWorker:
         self._history_writer = HistoryWriter(db, self._health("stats"), resources.tally)
         self._serving.append(self._history_writer)
         self._processes = group.processes if is_main else None
-        self._rests = db.main is not None and db.name in group.limiters
-        """Whether the services rest while they have no work."""
+        self._hibernates = db.main is not None and db.name in group.limiters
+        """Whether the services hibernate while they have no work."""
         self._poll_s = app.settings.job.poll_ms / 1000
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         self._shared_poller: Poller | None = None
@@ -210,7 +210,7 @@ class DatabaseWorker:
         health = self._health
         poll_s = self._poll_s
         services = [*self._serving, *self._pollers, *self.producers]
-        if not self._rests:
+        if not self._hibernates:
             self._pollers.append(shared := Poller(db, health("poller"), services, poll_s=poll_s))
             self._shared_poller = shared
             self._group.is_slow = shared.is_late
@@ -218,11 +218,11 @@ class DatabaseWorker:
         group = self._group
         poller = TenantPoller(db, health("poller"), services, poll_s=poll_s, schemas=len(group.tenants))
         for service in (*poller.probes, poller, settler, renewal):
-            service.let_rest(poller.rest_s, poll_s)
+            service.allow_hibernation(poller.hibernation_s, poll_s)
         if len(group.pollers) >= GROUP_SIZE:  # the first rounds of all schemas would keep a core busy for long
             poller.postpone_first_rounds()
         if self.registry.limits:  # operators can change a limit only after it is declared
-            announcer.first_rest_s = 0.0
+            announcer.first_hibernation_s = 0.0
         poller.is_apart = group.limiters[db.name].is_failing(poller.query_priority)
         group.pollers.append(poller)
         self._pollers.append(poller)
@@ -305,7 +305,7 @@ class DatabaseWorker:
                     idle = await self._idle_maintenance()
 
     async def _idle_maintenance(self) -> list[Service]:
-        probes = {each: probe for each in self.maintenance if (probe := each.resting_probe()) is not None}
+        probes = {each: probe for each in self.maintenance if (probe := each.hibernation_probe()) is not None}
         waits = await self.db.aread(seconds_until_work, list(probes.values()))
         return [service for service, wait_s in zip(probes, waits, strict=True) if wait_s > 0]
 
@@ -356,7 +356,7 @@ class DatabaseWorker:
     def _stop_producers(self) -> list[asyncio.Task[None]]:
         for producer in self.producers:
             producer.stop()
-            if self._rests and producer.is_polling:  # it may wait behind hundreds of locked schemas
+            if self._hibernates and producer.is_polling:  # it may wait behind hundreds of locked schemas
                 self._tasks[producer].cancel()
         return [self._tasks[producer] for producer in self.producers]
 
@@ -397,7 +397,7 @@ class DatabaseWorker:
     def _wake(self, queues: Collection[str] | None) -> None:
         """Trigger a claim for these queues. With None, only poll all queues, which is cheaper if nothing is due."""
         for producer in self.producers:
-            if queues is None and not self._rests:  # a tenant schema's next poll comes soon enough
+            if queues is None and not self._hibernates:  # a tenant schema's next poll comes soon enough
                 producer.wake()
             elif queues and producer.slots.queue in queues:
                 producer.enqueued()
@@ -414,7 +414,7 @@ class DatabaseWorker:
             producer.on_capacity()
 
     def _on_limits_stored(self) -> None:
-        if not self._rests:  # claims in all idle tenant schemas would delay real work, and their poll comes soon
+        if not self._hibernates:  # claims in all idle tenant schemas would delay real work, and their poll comes soon
             self._freed()
 
     def _freed(self) -> None:

@@ -11,7 +11,7 @@ from rowlock.admin.schemas.sums import SharedFailure, grouped
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import State
 from rowlock.model.validation import pluralize
-from rowlock.store.admin.counts import REST
+from rowlock.store.admin.counts import OTHERS
 
 _STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCKED, ProblemKind.DEAD: State.DEAD}
 
@@ -51,7 +51,7 @@ def _cause(problem: Problem) -> object:
 def _of_failures(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
     schemas = tuple(sorted({name for each in groups for name in each.schemas}))
     found = of_groups(worst.kind, groups, worst.advice, where=f" in {pluralize(len(schemas), 'schema')}")
-    database = max(groups, key=lambda each: (each.job != REST, each.count)).schemas[0]  # where `job_id` is
+    database = max(groups, key=lambda each: (each.job != OTHERS, each.count)).schemas[0]  # where `job_id` is
     return replace(found, needs_attention=worst.needs_attention, database=database, schemas=schemas)
 
 

@@ -96,7 +96,7 @@ class Scheduler(Service):
         needs_round = needs_heartbeat or self._changed or _has_passed(REFRESH, self._refreshed_at, now)
         return None if needs_round else Probe([sql.NEXT_AT])
 
-    def resting_probe(self) -> Probe:
+    def hibernation_probe(self) -> Probe:
         """Return the queries for the next run, and for suspended schedules. A tenant schema has no declared ones."""
         return Probe([sql.NEXT_AT, sql.any_suspended(self.db)])
 

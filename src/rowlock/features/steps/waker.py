@@ -73,14 +73,14 @@ class Waker(Service):
         """Return the queries for new signals, and for seen signals if their scan is due."""
         if monotonic() < self._scan_at:
             return Probe([waking.any_new_signal(self.db)])
-        return self.resting_probe()
+        return self.hibernation_probe()
 
     def skipped_round(self, polled_at: float) -> None:
         """Note that no signal is seen, if the probe has asked for that."""
         if polled_at >= self._scan_at:
             self._has_many_signals = False
 
-    def resting_probe(self) -> Probe:
+    def hibernation_probe(self) -> Probe:
         """Return the queries for new and seen signals."""
         return Probe([waking.any_new_signal(self.db), waking.any_seen_signal(self.db)])
 

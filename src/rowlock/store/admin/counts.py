@@ -38,7 +38,7 @@ For a queue with half of all jobs, the estimate's error is 2 %, or 7 % if the qu
 """
 MAX_ROWS = 200
 """The number of entries that the dashboard keeps of a list, for each order of importance."""
-REST = "\0"
+OTHERS = "\0"
 """The name of the queue or job under which a cut list adds up what it leaves out, so that totals stay right."""
 _FEW = 50
 _NEWEST = 1_000
@@ -127,10 +127,10 @@ def survey(
     statement = " UNION ALL ".join(parts)
     statement = statement if keep is None else _cut(statement, keep)
     rows = fetch(conn, _typed(statement), db.now_params() | {"keep": keep, "notes": NOTES_QUEUE})
-    waiting = {name_or_rest(row.name): int(row.records) for row in rows if as_str(row.kind) == "waiting"}
+    waiting = {name_or_others(row.name): int(row.records) for row in rows if as_str(row.kind) == "waiting"}
     for row in rows:
         kind = as_str(row.kind)
-        name = name_or_rest(row.name)
+        name = name_or_others(row.name)
         jobs = int(row.records)
         if kind == "pause":
             found.paused[name] = row.first
@@ -179,9 +179,9 @@ SELECT kind, state, CASE WHEN is_kept THEN name END, CASE WHEN is_kept THEN cate
   FROM ranked GROUP BY 1, 2, 3, 4, 5"""
 
 
-def name_or_rest(stored: Any) -> str:
+def name_or_others(stored: Any) -> str:
     """Return the name of a group of a cut list."""
-    return REST if stored is None else as_str(stored)
+    return OTHERS if stored is None else as_str(stored)
 
 
 def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(State)) -> list[Count]:

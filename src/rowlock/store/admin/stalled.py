@@ -16,7 +16,7 @@ from rowlock.model.batched import batched
 from rowlock.model.durations import from_ms
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.admin.counts import name_or_rest, table_of
+from rowlock.store.admin.counts import name_or_others, table_of
 from rowlock.store.admin.ordered_backlog import has_ordered_jobs
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.backlog import due_ranges
@@ -128,7 +128,7 @@ def held_locks(
 def parked_jobs(conn: Connection, db: SqlContext, now: datetime, keep: int | None = None) -> list[Parked]:
     """Count the due jobs on wait lists, except in paused queues. Each lock and each value of `per` has its own list.
 
-    `keep` cuts the result to the oldest entries. The others are added up for each cause, under the queue `REST`.
+    `keep` cuts the result to the oldest entries. The others are added up for each cause, under the queue `OTHERS`.
     """
     unpaused = "SELECT queue FROM rowlock_wait_list WHERE queue NOT IN (SELECT queue FROM rowlock_pause)"
     if not fetch(conn, text(f"{unpaused} LIMIT 1")):
@@ -145,7 +145,7 @@ SELECT {"queue" if keep is None else f"CASE WHEN place <= {keep:d} THEN queue EN
       JOIN rowlock_wait_list w ON w.wait_key = p.wait_key GROUP BY 1, 2) g) ranked
  GROUP BY 1, 2 ORDER BY 1""")
     return [
-        Parked(name_or_rest(queue), as_str(cause), int(jobs), db.dialect.from_db(oldest) or now, id)
+        Parked(name_or_others(queue), as_str(cause), int(jobs), db.dialect.from_db(oldest) or now, id)
         for queue, cause, jobs, oldest, id in fetch(conn, statement, {"now": db.dialect.to_db(now)})
     ]
 

@@ -41,7 +41,7 @@ MAX_PRIORITIES = 8
 
 def are_supported(db: SqlContext) -> bool:
     """Return whether this database's queues can get bookmarks."""
-    # A test's clock can jump back, and its drain can't wait for a full read. An idle tenant schema must rest instead of
+    # A test's clock can jump back, and its drain can't wait for a full read. An idle tenant must hibernate instead of
     # polling for itself.
     return db.dialect.has_bookmarks and db.uses_server_clock and db.tenant is None
 

@@ -8,7 +8,7 @@ from heapq import nsmallest
 from typing import Any, TypeVar
 
 from rowlock.admin.queues import QueueInfo
-from rowlock.store.admin.counts import MAX_ROWS, REST
+from rowlock.store.admin.counts import MAX_ROWS, OTHERS
 
 T = TypeVar("T")
 _NEVER = datetime.max.replace(tzinfo=UTC)
@@ -23,7 +23,7 @@ def cut(rows: Sequence[T], *orders: Callable[[T], Any], limit: int = MAX_ROWS) -
 def cut_queues(queues: Sequence[tuple[QueueInfo, list[str]]]) -> list[tuple[QueueInfo, list[str]]]:
     """Return the queues to show. `survey` has cut those of each schema alike, but not idle ones or their sum."""
     return cut(
-        [row for row in queues if row[0].name != REST],
+        [row for row in queues if row[0].name != OTHERS],
         lambda row: (not row[0].table, not row[0].paused_at, -sum(each.count for each in row[0].counts)),
         lambda row: row[0].pending.oldest or _NEVER,
     )

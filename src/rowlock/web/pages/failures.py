@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.model.settlement import State
-from rowlock.store.admin.counts import REST
+from rowlock.store.admin.counts import OTHERS
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.web.page import PageContext
 from rowlock.web.pages.cut import cut
@@ -32,5 +32,5 @@ def failures(page: PageContext) -> Response:
 
 def _shown(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:
     """Return the latest and the largest of these groups, which come latest first, and the number of jobs in all."""
-    named = [each for each in groups if each.job != REST]
+    named = [each for each in groups if each.job != OTHERS]
     return cut(named, lambda _: 0, lambda each: each.compensated - each.count), sum(each.count for each in groups)

@@ -15,7 +15,7 @@ from rowlock.admin.schemas.survey import Sums, survey_all
 from rowlock.admin.status import Status, by_urgency, database_status, unreadable
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.settlement import Phase
-from rowlock.store.admin.counts import MAX_ROWS, REST
+from rowlock.store.admin.counts import MAX_ROWS, OTHERS
 from rowlock.store.history import QUARTER, Period, history
 from rowlock.store.workers import live_slots
 from rowlock.web.chart import throughput
@@ -92,8 +92,8 @@ def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values
     return page.render(
         "overview.html",
         problems=[(each, _address(page, each)) for each in problems],
-        failures=[visible_failure(page.access, each) for each in groups if each.job != REST],
-        has_more_failures=any(each.job == REST for each in groups),
+        failures=[visible_failure(page.access, each) for each in groups if each.job != OTHERS],
+        has_more_failures=any(each.job == OTHERS for each in groups),
         queues=shown,
         is_cut=len(shown) < len(queues),
         pending={phase: sum(getattr(each, phase) for each in pending) for phase in Phase},

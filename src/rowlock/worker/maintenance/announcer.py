@@ -121,7 +121,7 @@ class Announcer(Service):
         left_s = self._announced_at + self._announce_s - monotonic()
         return None if left_s <= self._interval_s else any_pending(self.db)
 
-    def resting_probe(self) -> Probe:
+    def hibernation_probe(self) -> Probe:
         """Return the query for pending jobs."""
         return any_pending(self.db)
 

@@ -28,7 +28,7 @@ class Canceller(Service):
         """Return the query for cancel requests, or no query if no job is running."""
         return Probe([any_request(self.db)] if self._held else [])
 
-    def can_rest(self, interval_s: float) -> bool:
+    def can_hibernate(self, interval_s: float) -> bool:
         """Return whether no job is running."""
         return not self._held
 
