@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from rowlock import App
 from rowlock.store.driver import round_trip
-from rowlock.store.driver.round_trip import RoundTrip, Spacing
+from rowlock.store.driver.round_trip import RoundTrip, Throttling
 from rowlock.worker.claim import producer
 from support.databases import Database
 from support.live import Live
@@ -62,13 +62,13 @@ async def test_a_worker_measures_a_slow_server_and_its_recovery(
     endless(live)
     async with live.worker():
         proxy.mode("delay", 0.06)  # in each direction
-        await wait_until_async(lambda: live.store.round_trip.spaced(Spacing.CHECK) > 3)
+        await wait_until_async(lambda: live.store.round_trip.throttled_interval(Throttling.CHECK) > 3)
         proxy.mode("pass")
-        await wait_until_async(lambda: live.store.round_trip.spaced(Spacing.CHECK) == 0)
+        await wait_until_async(lambda: live.store.round_trip.throttled_interval(Throttling.CHECK) == 0)
 
 
 @pytest.mark.parametrize("kind", ["job", "tenant", "lease", "row lock"])
-async def test_polls_and_checks_are_spaced_until_the_server_recovers(
+async def test_polls_and_checks_are_throttled_until_the_server_recovers(
     app_factory: Factory,
     database: Database,
     engine: sa.Engine,
@@ -101,7 +101,7 @@ async def test_polls_and_checks_are_spaced_until_the_server_recovers(
 
             await wait_until_async(is_quiet)
             monkeypatch.undo()
-            await wait_until_async(lambda: live.store.round_trip.spaced(Spacing.CHECK) == 0)
+            await wait_until_async(lambda: live.store.round_trip.throttled_interval(Throttling.CHECK) == 0)
             before = proxy.requests
             await wait_until_async(lambda: proxy.requests > before + 100)
             if has_job:
@@ -145,9 +145,11 @@ async def test_a_healthy_server_is_not_taken_for_slow(
 ) -> None:  # contract: K3
     monkeypatch.setattr(round_trip, "WINDOW_S", 2.5)  # a running job's lease is checked each second
     monkeypatch.setattr(round_trip, "FAST_S", 0.4)  # for a busy machine
-    live, spacings, note = Live(app_factory, database), set[float](), RoundTrip.note_answer
+    live, intervals, note = Live(app_factory, database), set[float](), RoundTrip.note_answer
     monkeypatch.setattr(
-        RoundTrip, "note_answer", lambda trip, took_s: note(trip, took_s) or spacings.add(trip.spaced(Spacing.CHECK))
+        RoundTrip,
+        "note_answer",
+        lambda trip, took_s: note(trip, took_s) or intervals.add(trip.throttled_interval(Throttling.CHECK)),
     )
     job = endless(live).enqueue()
     async with live.worker():
@@ -162,7 +164,7 @@ async def test_a_healthy_server_is_not_taken_for_slow(
                 await asyncio.sleep(0)
         live.app.jobs.cancel(job.id)
         assert (await live.ended(job)).state == "cancelled"
-    assert spacings == {0}
+    assert intervals == {0}
 
 
 @pytest.mark.parametrize("kind", ["job", "row"])
@@ -197,7 +199,7 @@ async def test_a_read_only_server_gets_few_logins(
     job = endless(live).enqueue()
     async with live.worker():
         await wait_until_async(lambda: live.told("claimed"))
-        # The loops' first rounds aren't spaced. On a busy machine, they can come seconds after the claim.
+        # The loops' first rounds aren't throttled. On a busy machine, they can come seconds after the claim.
         await wait_until_async(lambda: all(loop["beat"] for loop in live.app.health()["loops"].values()))
         monkeypatch.setattr(type(live.store.dialect.connector), "read_only_query", "SELECT true")
         live.store.trust.note_read_only()
@@ -206,7 +208,7 @@ async def test_a_read_only_server_gets_few_logins(
         await work_for(5)
         assert proxy.logins - before <= 6
         monkeypatch.undo()
-        await wait_until_async(lambda: live.store.round_trip.spaced(Spacing.CHECK) == 0)
+        await wait_until_async(lambda: live.store.round_trip.throttled_interval(Throttling.CHECK) == 0)
         live.app.jobs.cancel(job.id)
         assert (await live.ended(job)).state == "cancelled"
 

@@ -309,7 +309,7 @@ async def test_after_a_stall_no_renewal_occupies_the_connection_by_waiting_for_a
 async def test_a_short_stall_adds_no_request_for_a_slow_server(stall_s: float, requests: int) -> None:
     """contract: L4, K3"""
     renewals = Renewals()
-    renewals.db.round_trip = Mock(spaced=lambda *_: 60.0)
+    renewals.db.round_trip = Mock(throttled_interval=lambda *_: 60.0)
     [attempt] = await renewals.begin(2.0)
     renewals.harness.outage.stalls.expect_tick(-stall_s)
     for _ in range(3):

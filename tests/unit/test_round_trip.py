@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rowlock.store.driver import round_trip
-from rowlock.store.driver.round_trip import RoundTrip, Spacing
+from rowlock.store.driver.round_trip import RoundTrip, Throttling
 from rowlock.store.probes import Probe
 from rowlock.worker import background_service
 from rowlock.worker.maintenance import poller
@@ -54,16 +54,16 @@ def test_periods_grow_only_on_a_slow_server(clock: SimulatedTime, took_s: float,
     # contract: K3
     trip = RoundTrip()
     answer(trip, clock, *[took_s] * round(30 / max(took_s, 0.05)))
-    assert [trip.spaced(each, POLL_S) for each in Spacing] == [POLL_S, poll_s, check_s]
+    assert [trip.throttled_interval(each, POLL_S) for each in Throttling] == [POLL_S, poll_s, check_s]
     answer(trip, clock, 0.001)
-    assert [trip.spaced(each, POLL_S) for each in Spacing] == [POLL_S] * 3
+    assert [trip.throttled_interval(each, POLL_S) for each in Throttling] == [POLL_S] * 3
 
 
 def test_slow_answers_beside_fast_ones_space_nothing(clock: SimulatedTime) -> None:  # contract: K3
     trip = RoundTrip()
     for took_s in [0.001, 2, 2, 2] * 20:
         answer(trip, clock, took_s)
-        assert trip.spaced(Spacing.CHECK) == 0
+        assert trip.throttled_interval(Throttling.CHECK) == 0
 
 
 @pytest.mark.parametrize("fast_answers", range(12))
@@ -76,7 +76,7 @@ def test_the_answers_that_one_stall_has_delayed_space_nothing(clock: SimulatedTi
     clock.now += 60
     for _ in range(12):
         trip.note_answer(60)
-        assert trip.spaced(Spacing.CHECK) == 0
+        assert trip.throttled_interval(Throttling.CHECK) == 0
 
 
 class Busy(background_service.Service):
@@ -84,9 +84,9 @@ class Busy(background_service.Service):
 
     failure: Exception | None = None
 
-    def __init__(self, db: Any, spacing: Spacing) -> None:
+    def __init__(self, db: Any, throttling: Throttling) -> None:
         super().__init__(db, ServiceHealth(Outage(db, Events(Hooks())), health.LoopHeartbeat("busy")))
-        self.spacing = spacing
+        self.throttling = throttling
         self.rounds: list[float] = []
 
     def probe(self) -> Probe:
@@ -111,19 +111,19 @@ def slow_database() -> Any:
 
 
 @pytest.mark.parametrize("has_poller", [False, True])
-@pytest.mark.parametrize(("spacing", "gap_s"), [(Spacing.POLL, 5), (Spacing.CHECK, 30)])
-def test_a_service_is_spaced_until_the_server_recovers(
-    run: Run, spacing: Spacing, gap_s: int, has_poller: bool
+@pytest.mark.parametrize(("throttling", "gap_s"), [(Throttling.POLL, 5), (Throttling.CHECK, 30)])
+def test_a_service_is_throttled_until_the_server_recovers(
+    run: Run, throttling: Throttling, gap_s: int, has_poller: bool
 ) -> None:
     # contract: K3
     db = slow_database()
-    service = Busy(db, spacing)
-    shared = poller.Poller(db, Busy(db, spacing).health, [service] if has_poller else [], poll_s=POLL_S)
+    service = Busy(db, throttling)
+    shared = poller.Poller(db, Busy(db, throttling).health, [service] if has_poller else [], poll_s=POLL_S)
 
     async def story() -> None:
         tasks = [asyncio.create_task(each.run()) for each in (service, shared)]
         await asyncio.sleep(92)
-        gaps = service.gaps()[-(92 // gap_s) :]  # the first poll isn't spaced
+        gaps = service.gaps()[-(92 // gap_s) :]  # the first poll isn't throttled
         assert gaps == pytest.approx([gap_s] * (92 // gap_s))
         db.round_trip.note_answer(0.001)  # in the middle of a long pause
         await asyncio.sleep(2)
@@ -133,8 +133,8 @@ def test_a_service_is_spaced_until_the_server_recovers(
     run(story())
 
 
-def test_work_and_retries_are_not_spaced(run: Run) -> None:  # contract: K2 K3
-    service = Busy(slow_database(), Spacing.CHECK)
+def test_work_and_retries_are_not_throttled(run: Run) -> None:  # contract: K2 K3
+    service = Busy(slow_database(), Throttling.CHECK)
 
     async def story() -> None:
         task = asyncio.create_task(service.run())
@@ -149,10 +149,10 @@ def test_work_and_retries_are_not_spaced(run: Run) -> None:  # contract: K2 K3
     run(story())
 
 
-def test_a_spaced_service_stays_healthy(run: Run, clock: SimulatedTime, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_throttled_service_stays_healthy(run: Run, clock: SimulatedTime, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: H1
     monkeypatch.setattr(health, "time", type("time", (), {"monotonic": lambda: clock.now, "time": lambda: clock.now}))
-    service = Busy(slow_database(), Spacing.CHECK)
+    service = Busy(slow_database(), Throttling.CHECK)
 
     async def story() -> None:
         task = asyncio.create_task(service.run())

@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLocked
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.log import log
 from rowlock.model.validation import pluralize
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.protocols import Skip
 from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
@@ -138,7 +138,7 @@ class SubscriptionWorker:
 class ExhaustedRows(Service):
     """Moves rows without attempts left to the dead letter."""
 
-    spacing = Spacing.CHECK
+    throttling = Throttling.CHECK
 
     def __init__(
         self, resources: WorkerResources, rows: RowRegistry, health: ServiceHealth, fail_exhausted: FailExhausted

@@ -24,7 +24,7 @@ from rowlock.store.connections.lines import current_query
 from rowlock.store.connections.patience import may_keep_waiting
 from rowlock.store.driver import sockets
 from rowlock.store.driver.interrupts import close_briefly, interrupt_in
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.driver.trust import Trust
 from rowlock.store.driver_errors import connect_error, may_come_from_delay, pool_is_full
 from rowlock.store.sql_context import SqlContext
@@ -250,7 +250,9 @@ class PacedPool(Pool):
     def _check_s(self) -> float:
         if self.saves_requests:
             return inf
-        return self._db.round_trip.spaced(Spacing.CHECK if self._rules.for_worker else Spacing.NONE, IDLE_BEFORE_CHECK)
+        return self._db.round_trip.throttled_interval(
+            Throttling.CHECK if self._rules.for_worker else Throttling.NONE, IDLE_BEFORE_CHECK
+        )
 
     def _keeps(self, entry: ConnectionPoolEntry) -> bool:
         times = self.opened_at[entry], entry.info[USED_AT]

@@ -21,7 +21,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store.dialects.claim_queries import parameters
 from rowlock.store.dialects.postgresql.queries import FULL_READ
 from rowlock.store.driver import direct
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.sql_context import SqlContext
@@ -84,7 +84,7 @@ class Bookmarks:
         if slow or self.current:
             interval_s = _short_interval_s(db, sum(row.seconds for row in slow))
         else:
-            interval_s = db.round_trip.spaced(Spacing.CHECK, MAX_INTERVAL_S)
+            interval_s = db.round_trip.throttled_interval(Throttling.CHECK, MAX_INTERVAL_S)
         self._next_read_at = began_at + interval_s
 
         # Wait for a second slow read. Without an old transaction, the first one makes PostgreSQL skip those entries.
@@ -109,4 +109,5 @@ class Bookmarks:
 def _short_interval_s(db: SqlContext, took_s: float) -> float:
     """Return the seconds between two full reads of a slow queue, if one takes the server `took_s`."""
     interval_s = max(MIN_INTERVAL_S, INTERVAL_FACTOR * took_s)
-    return min(MAX_INTERVAL_S, db.round_trip.spaced(Spacing.CHECK, interval_s))  # a hidden job may be waiting
+    # A hidden job may be waiting.
+    return min(MAX_INTERVAL_S, db.round_trip.throttled_interval(Throttling.CHECK, interval_s))

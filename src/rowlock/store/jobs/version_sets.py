@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.batched import batched
 from rowlock.store import schema
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import VersionSet, as_str
 
@@ -21,7 +21,7 @@ REFRESH_AFTER = timedelta(days=1)
 
 def is_check_due(db: SqlContext, checked_at: datetime | None, host_now: datetime) -> bool:
     """Return whether a claim has to repeat one of its checks. On a slow server, they are further apart."""
-    period_s = db.round_trip.spaced(Spacing.CHECK, CHECK_EVERY_S)
+    period_s = db.round_trip.throttled_interval(Throttling.CHECK, CHECK_EVERY_S)
     return checked_at is None or abs(host_now - checked_at).total_seconds() >= period_s
 
 

@@ -11,7 +11,7 @@ from math import inf
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.store.connections.lines import QueryPriority
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.protocols import LeaseSource
 from rowlock.store.types import Claimed, ClaimTicket, LeaseRef
@@ -105,7 +105,9 @@ class ClaimsInDoubt:
             horizon = max(self._searched_at, began - longest_s) - longest_s
             self._claims = {ticket: each for ticket, each in self._claims.items() if each.failed_at > horizon}
             pause_s = max(MIN_PAUSE * shortest_s, PAUSE_FACTOR * (monotonic() - began))
-            await asyncio.sleep(min(self._slots.db.round_trip.spaced(Spacing.POLL, pause_s), MAX_PAUSE * shortest_s))
+            await asyncio.sleep(
+                min(self._slots.db.round_trip.throttled_interval(Throttling.POLL, pause_s), MAX_PAUSE * shortest_s)
+            )
 
     async def _search(self) -> None:
         db = self._slots.db

@@ -13,7 +13,7 @@ from rowlock.model.payload.fingerprint import without_marks
 from rowlock.model.validation import pluralize
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.jobs.known_jobs import (
     announce,
     any_pending,
@@ -67,7 +67,7 @@ class Announcer(Service):
         self._announce_s = self._pause_s if unknown_ms else ANNOUNCE_S
         self.max_idle_pause_s = self._announce_s
         # With a short `unknown_ms`, a late announcement would let other workers block this one's jobs.
-        self.spacing = Spacing.CHECK if self._pause_s >= ANNOUNCE_S else Spacing.NONE
+        self.throttling = Throttling.CHECK if self._pause_s >= ANNOUNCE_S else Throttling.NONE
         self._announced_at = float("-inf")
         self._began_at = monotonic()
         self._listed = False

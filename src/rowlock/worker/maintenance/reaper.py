@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rowlock.model.log import log
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import describe_error
@@ -15,7 +15,7 @@ PAUSE_S = 10.0
 class Reaper(Service):
     """A service that ends Rowlock's sessions that hold a lock, and have been silent for longer than their limit."""
 
-    spacing = Spacing.CHECK
+    throttling = Throttling.CHECK
     _has_warned = False
 
     async def work(self) -> float:

@@ -15,7 +15,7 @@ from rowlock.features.queue_tables.lock_sessions.connections import LockConnecti
 from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.connections.database import Database
-from rowlock.store.driver.round_trip import Spacing
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.driver.trust import Trust
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
@@ -39,7 +39,7 @@ class SessionMonitor(Service):
     """A service that checks that the database sessions holding locks are still alive."""
 
     pace_s = longest_backoff_s = PACE_S
-    spacing = Spacing.NONE  # another worker can take a row as soon as its session is gone
+    throttling = Throttling.NONE  # another worker can take a row as soon as its session is gone
 
     def __init__(self, db: Database, health: ServiceHealth, tables: Sequence[Monitored]) -> None:
         super().__init__(db.with_own_pool(1, wait_ms=db.wait_ms), health)
